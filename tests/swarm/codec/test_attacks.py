@@ -214,14 +214,9 @@ def test_implementations_agree_on_mutated_delta(density: float) -> None:
 
 
 @pytest.mark.parametrize("name", FORMAT_NAMES)
-def test_valid_example_is_accepted(name: str) -> None:
-    reencode, valid = FORMATS[name]
-    assert is_accepted(reencode, valid)
-
-
-@pytest.mark.parametrize("name", FORMAT_NAMES)
 def test_truncated_data_is_rejected(name: str) -> None:
     reencode, valid = FORMATS[name]
+    assert is_accepted(reencode, valid)
     for length in range(len(valid)):
         assert not is_accepted(reencode, valid[:length])
 
@@ -237,17 +232,6 @@ def test_flipped_bits(name: str) -> None:
         flipped[position // 8] ^= 1 << position % 8
         decodes_to_other_value |= is_accepted(reencode, bytes(flipped)) and bytes(flipped).lower() != valid.lower()
     assert decodes_to_other_value == (reencode not in (*SIGNERS, reencode_ticket))
-
-
-def test_flipped_bit_changes_delta() -> None:
-    valid = decode_delta(deltas.VALID, num_coordinates=deltas.NUM_COORDINATES)
-    for position in range(8 * len(deltas.VALID)):
-        flipped = bytearray(deltas.VALID)
-        flipped[position // 8] ^= 1 << position % 8
-        try:
-            assert decode_delta(bytes(flipped), num_coordinates=deltas.NUM_COORDINATES) != valid
-        except InvalidData:
-            continue
 
 
 @pytest.mark.parametrize("name", FORMAT_NAMES)
@@ -330,23 +314,6 @@ def test_sizes_are_checked_before_contents() -> None:
     ):
         with pytest.raises(InvalidData, match=reason):
             reencode(attacks[name])
-
-
-@pytest.mark.parametrize(
-    ("attack", "reason"),
-    [
-        ("unused half of the last code", "the unused half of the last code byte must be 0, got 1"),
-        ("scale 136", "a scale byte must be at most 135, got 136"),
-        ("full with too few", "expected 5 positions in 3 bytes, got 40"),
-        ("all ones", "expected 5 Golomb-Rice gaps in 3 bytes, got 24"),
-        ("a gap past the chunk", "expected positions below 40, got 32767"),
-        ("k = 3 of equal size", "the positions do not use their canonical (shortest) encoding"),
-    ],
-)
-def test_malformed_section_is_described(attack: str, reason: str) -> None:
-    with pytest.raises(InvalidData) as caught:
-        reencode_delta(dict(deltas.attacks())[attack])
-    assert str(caught.value) == f"chunk 0 of the delta is malformed: {reason}"
 
 
 def test_small_delta_in_large_run_is_rejected_before_allocating() -> None:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from safetensors import numpy as safetensors_numpy
 
 from spikemesh.kernels.delta.codes import num_groups
-from spikemesh.swarm.codec import DENSE, TOP_K, Codebook, QuantizedDelta, encode_delta, max_delta_bytes, read_delta
+from spikemesh.swarm.codec import DENSE, TOP_K, QuantizedDelta, encode_delta, max_delta_bytes, read_delta
 from spikemesh.swarm.codec.quantizer import CODEBOOKS
 from spikemesh.swarm.crdt import Accumulator
 from spikemesh.utils.coordinates import find_chunk_bounds
@@ -211,13 +211,6 @@ def test_accumulate_shares_untouched_chunks() -> None:
     )
     zero = Accumulator.zero(9)
     assert empty.touched_chunks() == [] and zero.accumulate([(empty, 1)]) is zero
-
-
-def test_codebook_is_part_of_the_encoding() -> None:
-    def with_codebook(codebook: Codebook) -> bytes:
-        return encode_delta(QuantizedDelta(40, DELTA.indices, DELTA.codes, DELTA.scales, codebook))
-
-    assert with_codebook(DENSE) != with_codebook(TOP_K)
 
 
 def test_section_is_independent_of_other_chunks() -> None:

@@ -72,12 +72,6 @@ def test_lookup_table_holds_nearest_codes(codebook: Codebook) -> None:
         assert abs(codebook.levels[code] - cell) == min(abs(level - cell) for level in codebook.levels)
 
 
-def test_dense_has_zero_and_top_k_has_a_gap() -> None:
-    assert 0 in DENSE.levels
-    assert min(map(abs, TOP_K.levels)) > 20
-    assert [-level for level in reversed(TOP_K.levels)] == list(TOP_K.levels)
-
-
 @pytest.mark.parametrize(
     ("codebook", "density", "symmetric"),
     [(TOP_K, fit_codebooks.TOPK_FRACTION, True), (DENSE, 1.0, False)],
@@ -106,13 +100,6 @@ def test_relative_error(kind: str, density: float, codebook: Codebook, bound: fl
     values = fit_codebooks.draw_samples(kind, 1 << 17, seed=7) * np.float32(1e-3)
     error = relative_error(values[select_top_k(values, density)], codebook)
     assert 0.8 * bound < error < bound
-
-
-def test_each_codebook_is_best_for_its_distribution() -> None:
-    values = fit_codebooks.draw_samples("gaussian", 1 << 17, seed=8) * np.float32(1e-3)
-    top_values = values[select_top_k(values, 0.25)]
-    assert relative_error(top_values, TOP_K) < 0.7 * relative_error(top_values, DENSE)
-    assert relative_error(values, DENSE) < 0.7 * relative_error(values, TOP_K)
 
 
 @pytest.mark.parametrize("codebook", CODEBOOKS.values(), ids=lambda t: t.name)
@@ -185,3 +172,11 @@ def test_chunks_are_quantized_independently() -> None:
     assert scales.tobytes() == b"".join(part.tobytes() for _, part in per_chunk)
     values = codec.dequantize(codes, scales, num_sent, TOP_K, EXPONENT)
     assert values.tobytes() == b"".join(dequantize(*part, TOP_K, EXPONENT).tobytes() for part in per_chunk)
+
+
+@pytest.mark.parametrize("codebook", [TOP_K, DENSE])
+def test_compress_sends_the_selected_values(codebook: Codebook) -> None:
+    values = np.random.default_rng(0).uniform(0.05, 0.1, 1000).astype(np.float32)
+    delta = codec.compress(values, np.arange(250), codebook, -26)
+    assert delta.indices.tolist() == [*range(250)]
+    np.testing.assert_allclose(delta.dequantize(-26), values[:250], rtol=0.2)

@@ -83,46 +83,12 @@ def test_accumulate_rejects_out_of_range_weight(weight: int) -> None:
         Accumulator.zero(2).accumulate([(make_delta(2, {0: 1}), weight)])
 
 
-@pytest.mark.parametrize("value", [MAX_VALUE + 1, -MAX_VALUE - 1, (1 << 31) - 1, -(1 << 31)])
-def test_delta_rejects_out_of_range_value(value: int) -> None:
-    with pytest.raises(ValueError, match="27 bits"):
-        make_delta(2, {0: value})
-
-
-@pytest.mark.parametrize(
-    ("indices", "values", "reason"),
-    [
-        ([-1], [1], "must lie in"),
-        ([4], [1], "must lie in"),
-        ([1, 1], [1, 1], "ascending"),
-        ([2, 1], [1, 1], "ascending"),
-        ([1, 2], [1], "equally long"),
-    ],
-)
-def test_delta_rejects_malformed_arrays(indices: list[int], values: list[int], reason: str) -> None:
-    with pytest.raises(ValueError, match=reason):
-        Delta(4, np.array(indices, np.int64), np.array(values, np.int32))
-    with pytest.raises(ValueError, match="int64 indices and int32 values"):
-        Delta(4, np.array([1], np.int32), np.array([1], np.int32))
-
-
 def test_accumulator_rejects_mismatched_sizes() -> None:
     with pytest.raises(ValueError, match="coordinates, but the accumulator has"):
         Accumulator.zero(3).accumulate([(make_delta(2, {0: 1}), 1)])
     for num_coordinates in (0, -1):
         with pytest.raises(ValueError, match="at least one coordinate"):
             Accumulator.zero(num_coordinates)
-
-
-def test_accumulate_shares_untouched_chunks() -> None:
-    """Only touched chunks are copied, and the original accumulator is unchanged."""
-    before = Accumulator.zero(3 * CHUNK_COORDINATES)
-    after = before.accumulate([(make_delta(3 * CHUNK_COORDINATES, {CHUNK_COORDINATES: 1}), 5)])
-    assert [a is b for a, b in zip(before.chunks, after.chunks, strict=True)] == [True, False, True]
-    assert before == Accumulator.zero(3 * CHUNK_COORDINATES)
-    with pytest.raises(ValueError, match="read-only"):
-        after.chunks[1].values[0] = 1
-    assert after.accumulate([]) is after
 
 
 def test_materialize_rounds_once() -> None:

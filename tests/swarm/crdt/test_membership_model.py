@@ -6,13 +6,14 @@ from collections import Counter
 
 import pytest
 
-from tests.swarm.crdt.model import NUM_HISTORIES, find_violation
 from tests.swarm.crdt.model.histories import run_history
+from tests.swarm.crdt.model.invariants import Violation
 from tests.swarm.crdt.model.mutations import MUTATIONS
 from tests.thorough import IS_THOROUGH
 
 pytestmark = pytest.mark.long
 
+NUM_HISTORIES = 1000
 SEEDS = range(NUM_HISTORIES if IS_THOROUGH else 250)
 
 FAULTS = {
@@ -40,4 +41,6 @@ def test_random_histories_have_every_fault_and_break_no_invariant() -> None:
 
 @pytest.mark.parametrize("mutation", MUTATIONS)
 def test_breaking_a_rule_makes_some_history_fail(mutation: str) -> None:
-    assert find_violation(mutation) is not None
+    with MUTATIONS[mutation], pytest.raises(Violation):
+        for seed in range(NUM_HISTORIES):
+            run_history(seed)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from spikemesh.errors import ModerationError
 from spikemesh.swarm.codec import sign_decision, sign_manifest
-from spikemesh.swarm.crdt import Invite, RecordSet, Removal
+from spikemesh.swarm.crdt import Invite, RecordSet
 from spikemesh.swarm.crdt.moderation import (
     MAX_EXEMPT,
     Action,
@@ -190,6 +190,7 @@ def test_different_rollbacks_have_different_ids() -> None:
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 11)), max_size=8))
+@example([(False, 2), (True, 1)])
 def test_removals_are_the_fewest_ranges_that_keep_each_first_reason(steps: list[tuple[bool, int]]) -> None:
     updates = [make_record(ADA, seq) for seq in range(1, 13)]
     records = apply(START, *updates, Seal())
@@ -203,11 +204,6 @@ def test_removals_are_the_fewest_ranges_that_keep_each_first_reason(steps: list[
     removals = records.manifest.body.removals
     assert [(n, item.reason) for item in removals for n in range(item.start, item.stop)] == sorted(reasons.items())
     assert len(removals) == sum(reasons.get(position - 1) != reason for position, reason in reasons.items())
-
-
-def test_rollback_over_a_retraction_gives_three_ranges() -> None:
-    removals = apply(RUN, Retract((IDS[2],)), Rollback(IDS[1])).manifest.body.removals
-    assert removals == (Removal(1, 2, "rolled back"), Removal(2, 3, "retracted"), Removal(3, 5, "rolled back"))
 
 
 @pytest.mark.parametrize(

@@ -173,12 +173,12 @@ def test_push_is_bounded_and_starts_no_comparison() -> None:
     assert len(push.records) == MAX_RECORDS and respond(make_replica([]), push).is_empty
 
 
-@cache
 def test_push_of_large_pools_fits_into_a_message() -> None:
     pools = [make_pool(FOUNDER, [number.to_bytes(32, "big") for number in range(256)])] * MAX_RECORDS
     assert 0 < len(transmit(make_push(make_replica([]), pools)).records) < MAX_RECORDS
 
 
+@cache
 def make_crowded_replica() -> Replica:
     """Return a replica in which every range of up to two digits is too large to list, as is one of 62 digits."""
     return make_replica([*make_ids(12_000), *(number.to_bytes(32, "big") for number in range(256))])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from itertools import count
 
@@ -114,5 +115,29 @@ def delay_replies(wait_s: float, message_type: type[Message] = GetBlob) -> Calla
             return await serve(peer_id, request)
 
         attacker.handler = answer  # type: ignore[method-assign, assignment]
+
+    return prepare
+
+
+def keep_quiet(node: Node) -> None:
+    """Make a node only answer requests."""
+    node.gossip.run = asyncio.Event().wait  # type: ignore[method-assign, assignment]
+
+
+def rewrite_replies(rewrite: Callable[[Message, Message], Message], wait_s: float = 0.0) -> Callable[[Node], None]:
+    """Return a hook that makes a quiet node send `rewrite(request, reply)`, after `wait_s` if that changes it."""
+
+    def prepare(node: Node) -> None:
+        keep_quiet(node)
+        serve = node.handler
+
+        async def answer(sender: bytes, request: bytes) -> bytes:
+            reply = decode_message(await serve(sender, request))
+            rewritten = rewrite(decode_message(request), reply)
+            if rewritten is not reply:
+                await node.clock.sleep(wait_s)
+            return encode_message(rewritten)
+
+        node.handler = answer  # type: ignore[method-assign, assignment]
 
     return prepare

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from itertools import count
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 from msgspec.structs import replace
@@ -25,7 +26,7 @@ from spikemesh.swarm.codec import (
     decode_message,
     encode_message,
 )
-from spikemesh.swarm.crdt import WEIGHT_ONE, Proof, Record, SignedManifest, SyncMessage, Update, make_push
+from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Proof, Record, SignedManifest, SyncMessage, Update, make_push
 from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
@@ -36,16 +37,14 @@ from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.utils.files.scratch import Blob
 from testbed.deltas import decode_delta, to_fixed_point
 from testbed.sealing import get_visible
-from testbed.simulator.cluster import Cluster, make_budget_genesis, run_in_cluster
+from testbed.simulator.cluster import Cluster
 from testbed.simulator.disk import MemoryBucket
-from testbed.simulator.fixtures import GENESIS, INVITE, NUM_COORDINATES, THETA0, make_proof, make_update, peer_id
+from testbed.simulator.fixtures import INVITE, NUM_COORDINATES, THETA0, make_proof, make_update, peer_id
 from testbed.simulator.forgery import Forgery
 from testbed.simulator.guests import SIGNAL, QuadraticModel
 from testbed.simulator.memory_transport import MemoryTransport
 from tests.swarm.hostile.attacks import agree_with
 
-Backend = Literal["gossip", "bucket"]
-BACKENDS: tuple[Backend, ...] = ("gossip", "bucket")
 BUCKET = BucketConfig(period_s=1.0, max_period_s=2.0)
 WEIGHT = WEIGHT_ONE // 8
 NEWCOMER = 9
@@ -57,7 +56,7 @@ FIRST_KEY = 100
 class Run:
     """The honest nodes of a run. Node 0 is the founder and the admin. With a bucket, no node knows another."""
 
-    def __init__(self, cluster: Cluster, backend: Backend) -> None:
+    def __init__(self, cluster: Cluster, backend: str) -> None:
         self.cluster = cluster
         self.bucket = MemoryBucket() if backend == "bucket" else None
         self.nodes: dict[int, Node] = {}
@@ -150,20 +149,15 @@ class Run:
         assert np.array_equal(total, np.concatenate([chunk.values for chunk in node.ledger.replica.accumulator.chunks]))
 
 
-def run_scenario(
-    scenario: Callable[[Run], Awaitable[None]], backend: Backend, *, is_public: bool, has_budget: bool = False
-) -> None:
-    """Run `scenario` in virtual time, and check that no node has crashed. A budget changes the run's id."""
-
-    async def main(cluster: Cluster) -> None:
+@asynccontextmanager
+async def open_run(backend: str, genesis: Genesis) -> AsyncIterator[Run]:
+    """Yield a run without nodes, and check afterward that none has crashed."""
+    async with Cluster(None, genesis=genesis) as cluster:
         run = Run(cluster, backend)
-        await scenario(run)
+        yield run
         for number in run.nodes:
             if cluster.running[number].done():
                 cluster.running[number].result()
-
-    genesis = replace(GENESIS, is_public=is_public)
-    run_in_cluster(None, main, genesis=make_budget_genesis(10**6, genesis) if has_budget else genesis)
 
 
 class Attacker:

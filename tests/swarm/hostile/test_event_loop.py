@@ -15,7 +15,7 @@ from spikemesh.swarm.codec import GetBlob, GetPartHashes, Message
 from spikemesh.swarm.codec.records import MAX_RECORD_BYTES
 from spikemesh.swarm.crdt import Rank, ResetRef, SyncMessage
 from spikemesh.swarm.crdt.sync import MAX_RECORDS_BYTES
-from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import make_update
 from tests.swarm.hostile.attackers import EMPTY_MESSAGE
 from tests.swarm.hostile.attacks import ATTACKER, send_message
@@ -47,7 +47,9 @@ EXPENSIVE_CALLS = {
 
 
 @pytest.mark.parametrize(("target", "message"), EXPENSIVE_CALLS.values(), ids=EXPENSIVE_CALLS)
-def test_expensive_work_is_offloaded(monkeypatch: pytest.MonkeyPatch, target: str, message: Message) -> None:
+async def test_expensive_work_is_offloaded(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, target: str, message: Message
+) -> None:
     function = pkgutil.resolve_name(target)
     spy = mock.create_autospec(function, side_effect=function)
     monkeypatch.setattr(target, spy)
@@ -60,12 +62,9 @@ def test_expensive_work_is_offloaded(monkeypatch: pytest.MonkeyPatch, target: st
         finally:
             offloaded_calls.extend(spy.call_args_list)
 
-    async def scenario(cluster: Cluster) -> None:
-        node = await cluster.start(1, offload=offload)
-        node.ledger.store.blobs.put_verified(BLOB_HASH, BLOB)
-        attacker = await cluster.start(ATTACKER, node)
-        assert not offloaded_calls
-        await send_message(attacker, node, message)
-        await cluster.wait_until(lambda: bool(offloaded_calls), timeout_s=1)
-
-    run_in_cluster(None, scenario)
+    node = await cluster.start(1, offload=offload)
+    node.ledger.store.blobs.put_verified(BLOB_HASH, BLOB)
+    attacker = await cluster.start(ATTACKER, node)
+    assert not offloaded_calls
+    await send_message(attacker, node, message)
+    await cluster.wait_until(lambda: bool(offloaded_calls), timeout_s=1)

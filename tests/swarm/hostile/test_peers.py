@@ -12,7 +12,7 @@ from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.sync import peers
 from spikemesh.swarm.transport import PeerAddress
-from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import make_identity, make_update
 from tests.swarm.hostile.attacks import ATTACKER, assert_still_syncing, connect_sybils, forge_addresses
 
@@ -21,26 +21,24 @@ ORIGINAL, MOVED, FORGED = (PeerAddress(id=ID, addresses=(f"127.0.0.1:{port}",)) 
 
 
 @pytest.mark.parametrize("cut", [False, True])
-def test_forged_addresses_do_not_separate_honest_nodes(tmp_path: Path, cut: bool) -> None:
+@pytest.mark.on_disk
+async def test_forged_addresses_do_not_separate_honest_nodes(cluster: Cluster, cut: bool) -> None:
     """Two nodes keep receiving forged addresses for each other, with or without a partition between them."""
 
     def link(sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
         return None if cut and {sender, receiver} == {make_identity(1).id, make_identity(2).id} else 0.01
 
-    async def scenario(cluster: Cluster) -> None:
-        nonlocal cut
-        is_cut = cut
-        cut = False
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        await cluster.start(ATTACKER, first, second, prepare=forge_addresses)
-        cut = is_cut
-        await cluster.clock.sleep(300)
-        cut = False
-        await cluster.stop(ATTACKER)
-        await assert_still_syncing(cluster, first, second)
-
-    run_in_cluster(tmp_path, scenario, link=link)
+    cluster.network.link = link
+    is_cut = cut
+    cut = False
+    first = await cluster.start(1)
+    second = await cluster.start(2, first)
+    await cluster.start(ATTACKER, first, second, prepare=forge_addresses)
+    cut = is_cut
+    await cluster.clock.sleep(300)
+    cut = False
+    await cluster.stop(ATTACKER)
+    await assert_still_syncing(cluster, first, second)
 
 
 def test_only_a_members_report_is_tried_and_only_in_turns_with_the_own_address() -> None:
@@ -60,42 +58,37 @@ def test_only_a_members_report_is_tried_and_only_in_turns_with_the_own_address()
     assert peer_table.addresses() == (MOVED,)
 
 
-def test_sybils_filling_the_peer_table_do_not_lock_nodes_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.on_disk
+async def test_sybils_filling_the_peer_table_do_not_lock_nodes_out(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Both a returning node and a new node must be able to connect."""
     monkeypatch.setattr(peers, "MAX_PEERS", 16)
-
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        await second.publish(*make_update(2, 1))
-        await cluster.wait_until_equal(first, second)
-        await cluster.stop(2)
-        await cluster.clock.sleep(30)
-        await connect_sybils(cluster, first, 20)
-        assert first.peers.num_reachable() >= 15
-        for number in (2, 3):
-            node = await cluster.start(number, first)
-            await node.publish(*make_update(number, 2))
-            await cluster.wait_until_equal(first, node)
-
-    run_in_cluster(tmp_path, scenario)
+    first = await cluster.start(1)
+    second = await cluster.start(2, first)
+    await second.publish(*make_update(2, 1))
+    await cluster.wait_until_equal(first, second)
+    await cluster.stop(2)
+    await cluster.clock.sleep(30)
+    await connect_sybils(cluster, first, 20)
+    assert first.peers.num_reachable() >= 15
+    for number in (2, 3):
+        node = await cluster.start(number, first)
+        await node.publish(*make_update(number, 2))
+        await cluster.wait_until_equal(first, node)
 
 
 @pytest.mark.parametrize("num_sybils", [4, 100])
-def test_connected_outsiders_do_not_change_the_weighting(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_sybils: int
+async def test_connected_outsiders_do_not_change_the_weighting(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_sybils: int
 ) -> None:
     """In the first round, a node counts its peers. Outsiders must neither count nor evict the members."""
     monkeypatch.setattr(peers, "MAX_PEERS", 32)
-
-    async def scenario(cluster: Cluster) -> None:
-        node = await cluster.start(1)
-        for number in (2, 3):
-            await cluster.start(number, node)
-        await cluster.start(ATTACKER, node, invite=make_identity(ATTACKER))
-        rounds = RoundManager(node=node, folder=tmp_path, get_pause_reason=lambda: None)
-        rounds.start()
-        await connect_sybils(cluster, node, num_sybils)
-        assert rounds.measure_participation() == (3, 0.0)
-
-    run_in_cluster(None, scenario)
+    node = await cluster.start(1)
+    for number in (2, 3):
+        await cluster.start(number, node)
+    await cluster.start(ATTACKER, node, invite=make_identity(ATTACKER))
+    rounds = RoundManager(node=node, folder=tmp_path, get_pause_reason=lambda: None)
+    rounds.start()
+    await connect_sybils(cluster, node, num_sybils)
+    assert rounds.measure_participation() == (3, 0.0)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
@@ -62,29 +61,25 @@ def test_withheld_deltas_do_not_delay_contributors(invite: Identity | None) -> N
     assert measure_delivery_s(delay_replies(3600), NUM_SYBILS, invite) <= 3 * baseline_s
 
 
-def test_sybils_do_not_absorb_pushes_between_contributors(tmp_path: Path) -> None:
+async def test_sybils_do_not_absorb_pushes_between_contributors(cluster: Cluster) -> None:
     """Four contributors are connected to forty Sybils that respond but forward nothing."""
-
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        honest = [first, *[await cluster.start(number, first) for number in (2, 3, 4)]]
-        for number, node in enumerate(honest, 1):
-            await node.publish(*make_update(number, 1))
-        await cluster.wait_until_equal(*honest)
-        spent_s = 0.0
-        numbers = range(ATTACKER, ATTACKER + NUM_SYBILS)
-        keys = [Attacker(n, RUN_ID, None, MemoryTransport(cluster.network, id=make_identity(n).id)) for n in numbers]
-        async with in_background(
-            *(key.run(*(key.hold_connection(node.transport.address) for node in honest)) for key in keys)
-        ):
-            await cluster.clock.sleep(1)
-            for seq in range(2, 7):
-                for number, node in enumerate(honest, 1):
-                    await node.publish(*make_update(number, seq))
-                spent_s += await cluster.wait_until_equal(*honest)
-        assert spent_s <= 5 * GossipConfig().period_s
-
-    run_in_cluster(tmp_path, scenario)
+    first = await cluster.start(1)
+    honest = [first, *[await cluster.start(number, first) for number in (2, 3, 4)]]
+    for number, node in enumerate(honest, 1):
+        await node.publish(*make_update(number, 1))
+    await cluster.wait_until_equal(*honest)
+    spent_s = 0.0
+    numbers = range(ATTACKER, ATTACKER + NUM_SYBILS)
+    keys = [Attacker(n, RUN_ID, None, MemoryTransport(cluster.network, id=make_identity(n).id)) for n in numbers]
+    async with in_background(
+        *(key.run(*(key.hold_connection(node.transport.address) for node in honest)) for key in keys)
+    ):
+        await cluster.clock.sleep(1)
+        for seq in range(2, 7):
+            for number, node in enumerate(honest, 1):
+                await node.publish(*make_update(number, seq))
+            spent_s += await cluster.wait_until_equal(*honest)
+    assert spent_s <= 5 * GossipConfig().period_s
 
 
 @pytest.mark.parametrize("counts", [True, False])
@@ -98,26 +93,23 @@ def test_each_class_of_peers_has_a_third_of_the_permits_reserved(counts: bool) -
     assert not permits.is_available(has_priority=not counts)
 
 
-def test_freed_permit_skips_canceled_waiters() -> None:
-    async def scenario() -> None:
-        permits = FairSemaphore(3)
-        order = list[int]()
-        blocked = asyncio.Event()
+async def test_freed_permit_skips_canceled_waiters() -> None:
+    permits = FairSemaphore(3)
+    order = list[int]()
+    blocked = asyncio.Event()
 
-        async def hold(number: int) -> None:
-            async with permits.hold(has_priority=False):
-                order.append(number)
-                await blocked.wait()
+    async def hold(number: int) -> None:
+        async with permits.hold(has_priority=False):
+            order.append(number)
+            await blocked.wait()
 
-        tasks = [asyncio.ensure_future(hold(number)) for number in range(5)]
-        await asyncio.sleep(0)
-        assert order == [0, 1]
-        tasks[2].cancel()
-        blocked.set()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        assert order == [0, 1, 3, 4]
-        for _ in range(2):
-            assert permits.is_available(has_priority=False)
-            permits.acquire_nowait(has_priority=False)
-
-    asyncio.run(scenario())
+    tasks = [asyncio.ensure_future(hold(number)) for number in range(5)]
+    await asyncio.sleep(0)
+    assert order == [0, 1]
+    tasks[2].cancel()
+    blocked.set()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    assert order == [0, 1, 3, 4]
+    for _ in range(2):
+        assert permits.is_available(has_priority=False)
+        permits.acquire_nowait(has_priority=False)

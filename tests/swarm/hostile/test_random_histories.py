@@ -12,6 +12,7 @@ import pytest
 from spikemesh.errors import ModerationError
 from testbed.simulator.history import InvariantViolation
 from testbed.simulator.membership import run_random_history
+from tests.thorough import IS_THOROUGH
 
 SITUATIONS = {
     *("AddInvite", "AddSealer", "RemoveSealer", "BanKey", "BanInvite", "Retract", "Rollback", "restore"),
@@ -22,8 +23,8 @@ SITUATIONS = {
     *("gossip", "bucket", "mixed", "crash", "partition", "pause", "pruning", "snapshot", "full pages"),
 }
 
-SEEDS = range(100)
-"""These histories expose each of the broken rules below. The benchmark `membership` runs a thousand."""
+SEEDS = range(1000 if IS_THOROUGH else 100)
+"""The first hundred histories expose each of the broken rules below."""
 BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
     "anyone may publish": ("crdt.roster.Roster.is_member", lambda *_: True),
     "a ban exempts nothing": ("crdt.roster.Roster.exempts", lambda *_: False),

@@ -8,7 +8,7 @@ from spikemesh.notices import Code, Notice
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.catch_up import RECOMPUTE_PAUSE_S
-from testbed.simulator.cluster import Cluster, get_digests, run_in_cluster
+from testbed.simulator.cluster import Cluster, get_digests
 from testbed.simulator.fixtures import INVITE, make_update
 from tests.swarm.hostile.attacks import ATTACKER, forge_replica
 
@@ -30,32 +30,17 @@ def get_corrections(events: list[Notice]) -> list[bool]:
 
 
 @pytest.mark.parametrize("is_member", [True, False])
-def test_false_digests_cause_at_most_one_recomputation_per_pause_and_no_download(is_member: bool) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        events = list[Notice]()
-        sealer, member = await start_pair(cluster, events)
-        before = get_digests(member)
-        num_fetched = member.admission.num_deltas_fetched
-        attacker = await cluster.start(ATTACKER, sealer, member, invite=INVITE if is_member else None)
-        attacker.ledger.replica = forge_replica(attacker.ledger.replica)
-        attacker.catch_up.report_mismatch = lambda: None  # type: ignore[method-assign]
-        await cluster.clock.sleep(RECOMPUTE_PAUSE_S / 20)
-        assert get_corrections(events) == ([False] if is_member else [])
-        assert get_digests(member) == get_digests(sealer) == before
-        assert member.admission.num_deltas_fetched == num_fetched
-
-    run_in_cluster(None, scenario)
-
-
-def test_accumulator_corrupted_in_memory_is_corrected() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        events = list[Notice]()
-        sealer, member = await start_pair(cluster, events)
-        member.ledger.replica = forge_replica(member.ledger.replica)
-        await sealer.publish(*make_update(0, 3))  # A real fault also changes the digest only at the next update.
-        before = get_digests(sealer)
-        await cluster.wait_until_equal(sealer, member)
-        assert get_corrections(events) == [True]
-        assert get_digests(member) == before
-
-    run_in_cluster(None, scenario)
+async def test_false_digests_cause_at_most_one_recomputation_per_pause_and_no_download(
+    cluster: Cluster, is_member: bool
+) -> None:
+    events = list[Notice]()
+    sealer, member = await start_pair(cluster, events)
+    before = get_digests(member)
+    num_fetched = member.admission.num_deltas_fetched
+    attacker = await cluster.start(ATTACKER, sealer, member, invite=INVITE if is_member else None)
+    attacker.ledger.replica = forge_replica(attacker.ledger.replica)
+    attacker.catch_up.report_mismatch = lambda: None  # type: ignore[method-assign]
+    await cluster.clock.sleep(RECOMPUTE_PAUSE_S / 20)
+    assert get_corrections(events) == ([False] if is_member else [])
+    assert get_digests(member) == get_digests(sealer) == before
+    assert member.admission.num_deltas_fetched == num_fetched

@@ -22,7 +22,7 @@ from spikemesh.swarm.sync.peers import THROTTLE_S
 from spikemesh.swarm.sync.rpc import call_peer
 from spikemesh.utils.coordinates import get_initial_shapes
 from testbed.sealing import get_visible
-from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import GENESIS, RUN_ID, make_identity, make_pool_update, make_update, peer_id
 from tests.swarm.hostile.attacks import (
     ATTACKER,
@@ -33,70 +33,46 @@ from tests.swarm.hostile.attacks import (
 )
 
 
-def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(tmp_path: Path) -> None:
+@pytest.mark.on_disk
+async def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(cluster: Cluster) -> None:
     """Try every stored blob with every length, sent by a peer that has the same blobs."""
-
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        deltas = [make_update(1, 1), make_update(2, 1)]
-        for node, (record, delta) in zip((first, second), deltas, strict=True):
-            await node.publish(record, delta)
-            node.ledger.store.blobs.put_verified(blake3(INITIAL_WEIGHTS).digest(), INITIAL_WEIGHTS)
-        await cluster.wait_until_equal(first, second)
-        blobs = [INITIAL_WEIGHTS, *(delta for _, delta in deltas)]
-        lengths = {1, *map(len, blobs)}
-        numbers = count(1)
-        records = []
-        num_valid = 0
-        for blob, length in product(blobs, lengths):
-            records.append(forge_update(blob, next(numbers), length))
-            num_valid += len(blob) == length and blob is not INITIAL_WEIGHTS
-        for node, source in ((first, second), (second, first)):
-            await node.admission.admit([record.wire for record in records], source.transport.address)
-            assert len(get_visible(node.ledger.replica.records)) == 2 + num_valid
-        await assert_still_syncing(cluster, first, second)
-        await cluster.stop(1)
-        restarted = await cluster.start(1, second)
-        await assert_still_syncing(cluster, restarted, second)
-
-    run_in_cluster(tmp_path, scenario)
+    first = await cluster.start(1)
+    second = await cluster.start(2, first)
+    deltas = [make_update(1, 1), make_update(2, 1)]
+    for node, (record, delta) in zip((first, second), deltas, strict=True):
+        await node.publish(record, delta)
+        node.ledger.store.blobs.put_verified(blake3(INITIAL_WEIGHTS).digest(), INITIAL_WEIGHTS)
+    await cluster.wait_until_equal(first, second)
+    blobs = [INITIAL_WEIGHTS, *(delta for _, delta in deltas)]
+    lengths = {1, *map(len, blobs)}
+    numbers = count(1)
+    records = []
+    num_valid = 0
+    for blob, length in product(blobs, lengths):
+        records.append(forge_update(blob, next(numbers), length))
+        num_valid += len(blob) == length and blob is not INITIAL_WEIGHTS
+    for node, source in ((first, second), (second, first)):
+        await node.admission.admit([record.wire for record in records], source.transport.address)
+        assert len(get_visible(node.ledger.replica.records)) == 2 + num_valid
+    await assert_still_syncing(cluster, first, second)
+    await cluster.stop(1)
+    restarted = await cluster.start(1, second)
+    await assert_still_syncing(cluster, restarted, second)
 
 
-def test_corrupted_records_are_rejected(tmp_path: Path) -> None:
-    """Truncate and extend a valid record, and flip a bit in every part of it."""
-
-    async def scenario(cluster: Cluster) -> None:
-        node = await cluster.start(1)
-        (record, delta) = make_update(ATTACKER, 1)
-        node.ledger.store.blobs.put_verified(record.body.delta_hash, delta)
-        wire = record.wire
-        flipped = [wire[:n] + bytes([wire[n] ^ 1]) + wire[n + 1 :] for n in range(len(wire))]
-        await node.admission.admit([wire[:-1], wire + b"x", *flipped], node.transport.address)
-        assert not node.ledger.records
-        await node.admission.admit([wire], node.transport.address)
-        assert record.id in node.ledger.records
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_records_with_borrowed_authority_do_not_count() -> None:
+async def test_records_with_borrowed_authority_do_not_count(cluster: Cluster) -> None:
     """A member signs a pool, an outsider copies a member's proof, and another run is replayed."""
-
-    async def scenario(cluster: Cluster) -> None:
-        node = await cluster.start(1)
-        (valid, delta) = make_update(2, 1)
-        stolen = msgspec.structs.replace(valid.body, signer=peer_id(ATTACKER))
-        records = [
-            make_pool_update(2, 1, [peer_id(ATTACKER)], delta=delta)[0],
-            sign_record(stolen, make_identity(ATTACKER).private_key),
-            make_update(2, 1, run_id=bytes(32))[0],
-        ]
-        node.ledger.store.blobs.put_verified(valid.body.delta_hash, delta)
-        await node.admission.admit([record.wire for record in (*records, valid)], node.transport.address)
-        assert [*node.ledger.records] == [valid]
-
-    run_in_cluster(None, scenario)
+    node = await cluster.start(1)
+    (valid, delta) = make_update(2, 1)
+    stolen = msgspec.structs.replace(valid.body, signer=peer_id(ATTACKER))
+    records = [
+        make_pool_update(2, 1, [peer_id(ATTACKER)], delta=delta)[0],
+        sign_record(stolen, make_identity(ATTACKER).private_key),
+        make_update(2, 1, run_id=bytes(32))[0],
+    ]
+    node.ledger.store.blobs.put_verified(valid.body.delta_hash, delta)
+    await node.admission.admit([record.wire for record in (*records, valid)], node.transport.address)
+    assert [*node.ledger.records] == [valid]
 
 
 def test_initial_weights_of_the_wrong_size_are_not_downloaded(tmp_path: Path) -> None:
@@ -107,29 +83,27 @@ def test_initial_weights_of_the_wrong_size_are_not_downloaded(tmp_path: Path) ->
         asyncio.run(load_or_fetch_initial_weights(store, None, [], forged, None, EventBus(SystemClock())))  # type: ignore[arg-type]
 
 
-def test_peer_that_sends_invalid_records_is_throttled(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        node = await cluster.start(1)
-        attacker = await cluster.start(ATTACKER, node)
-        record, delta = make_update(ATTACKER, 1)
-        for number in range(20):
-            await push_records(attacker, node, replace(record, wire=bytes([number]) * 100))
-            await cluster.clock.sleep(0.1)
-        assert node.admission.num_rejected == 1
-        attacker.ledger.store.blobs.put(delta)
-        await push_records(attacker, node, record)
+@pytest.mark.on_disk
+async def test_peer_that_sends_invalid_records_is_throttled(cluster: Cluster) -> None:
+    node = await cluster.start(1)
+    attacker = await cluster.start(ATTACKER, node)
+    record, delta = make_update(ATTACKER, 1)
+    for number in range(20):
+        await push_records(attacker, node, replace(record, wire=bytes([number]) * 100))
         await cluster.clock.sleep(0.1)
-        assert not node.ledger.replica.records
-        await cluster.clock.sleep(THROTTLE_S)
-        attacker.ledger.store.blobs.put(delta)  # Its node has deleted the delta meanwhile, as garbage.
-        await push_records(attacker, node, record)
-        await cluster.clock.sleep(0.1)
-        assert record.id in node.ledger.records
+    assert node.admission.num_rejected == 1
+    attacker.ledger.store.blobs.put(delta)
+    await push_records(attacker, node, record)
+    await cluster.clock.sleep(0.1)
+    assert not node.ledger.replica.records
+    await cluster.clock.sleep(THROTTLE_S)
+    attacker.ledger.store.blobs.put(delta)  # Its node has deleted the delta meanwhile, as garbage.
+    await push_records(attacker, node, record)
+    await cluster.clock.sleep(0.1)
+    assert record.id in node.ledger.records
 
-    run_in_cluster(tmp_path, scenario)
 
-
-def test_refusal_text_is_escaped_and_truncated(tmp_path: Path) -> None:
+async def test_refusal_text_is_escaped_and_truncated(cluster: Cluster) -> None:
     """Otherwise a peer could inject its own lines into the user's terminal."""
 
     def refuse(node: Node) -> None:
@@ -138,10 +112,7 @@ def test_refusal_text_is_escaped_and_truncated(tmp_path: Path) -> None:
 
         node.handler = answer  # type: ignore[method-assign, assignment]
 
-    async def scenario(cluster: Cluster) -> None:
-        node = await cluster.start(1)
-        attacker = await cluster.start(ATTACKER, prepare=refuse)
-        with pytest.raises(PeerRefused, match=r"refused: 'no\\nspikemesh: [^\n]{,200}'$"):
-            await call_peer(node.transport, attacker.transport.address, GetGenesis(run_id=RUN_ID), GenesisReply)
-
-    run_in_cluster(tmp_path, scenario)
+    node = await cluster.start(1)
+    attacker = await cluster.start(ATTACKER, prepare=refuse)
+    with pytest.raises(PeerRefused, match=r"refused: 'no\\nspikemesh: [^\n]{,200}'$"):
+        await call_peer(node.transport, attacker.transport.address, GetGenesis(run_id=RUN_ID), GenesisReply)

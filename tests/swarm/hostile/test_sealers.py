@@ -11,12 +11,14 @@ from spikemesh.swarm.sync.bucket.manifests import MAX_MANIFEST_READS
 from testbed.sealing import get_visible
 from testbed.simulator.fixtures import INVITE, describe_pool, make_identity, peer_id
 from testbed.simulator.forgery import Forgery, forge_manifest, read_sum
-from tests.swarm.hostile.runs import BACKENDS, FIRST_KEY, NEWCOMER, Attacker, Backend, Run, run_scenario
+from testbed.simulator.guests import PUBLIC_GENESIS
+from tests.swarm.hostile.runs import FIRST_KEY, NEWCOMER, Attacker, Run
+from tests.swarm.node.mesh import each_backend
 
 SEALER = make_identity(FIRST_KEY)
 NUM_PADDING = 40
 
-pytestmark = pytest.mark.parametrize("backend", BACKENDS)
+pytestmark = each_backend
 
 
 def forge_seal(attacker: Attacker, replica: Replica, num_padding: int = NUM_PADDING) -> Forgery:
@@ -34,45 +36,38 @@ async def start_with_sealer(run: Run) -> Attacker:
     return Attacker(run, INVITE)
 
 
-def test_current_sealers_forgery_is_adopted_and_reported(backend: Backend) -> None:
+async def test_current_sealers_forgery_is_adopted_and_reported(run: Run) -> None:
     """This also shows that only the removal stops the forgeries in the next test."""
-
-    async def scenario(run: Run) -> None:
-        attacker = await start_with_sealer(run)
-        forgery = forge_seal(attacker, run.admin.ledger.replica, num_padding=0)
-        await attacker.offer(0, forgery, list(run.nodes.values()))
-        ledgers = [node.ledger for node in run.nodes.values()]
-        await run.cluster.wait_until(lambda: all(ledger.sum_check.wrong for ledger in ledgers), timeout_s=10)
-        for ledger in ledgers:
-            assert ledger.manifest.signed.id == forgery.signed.id
-            assert ledger.sum_check.wrong is not None
-            assert ledger.sum_check.wrong.signer == SEALER.id
-
-    run_scenario(scenario, backend, is_public=False)
+    attacker = await start_with_sealer(run)
+    forgery = forge_seal(attacker, run.admin.ledger.replica, num_padding=0)
+    await attacker.offer(0, forgery, list(run.nodes.values()))
+    ledgers = [node.ledger for node in run.nodes.values()]
+    await run.cluster.wait_until(lambda: all(ledger.sum_check.wrong for ledger in ledgers), timeout_s=10)
+    for ledger in ledgers:
+        assert ledger.manifest.signed.id == forgery.signed.id
+        assert ledger.sum_check.wrong is not None
+        assert ledger.sum_check.wrong.signer == SEALER.id
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("reset", ["old", "new"])
-def test_removed_sealer_has_no_effect_on_members_or_newcomers(backend: Backend, reset: str) -> None:
+@pytest.mark.genesis(PUBLIC_GENESIS)
+async def test_removed_sealer_has_no_effect_on_members_or_newcomers(run: Run, reset: str) -> None:
     """It signs more manifests than a node reads in one poll of a bucket, and a pool."""
+    attacker = await start_with_sealer(run)
+    before = run.admin.ledger.replica
+    await run.decide(RemoveSealer(SEALER.id))
+    replica = before if reset == "old" else run.admin.ledger.replica
+    for key in range(MAX_MANIFEST_READS + 2):
+        await attacker.offer(key, forge_seal(attacker, replica), list(run.nodes.values()))
+    attacker.invite = None
+    await attacker.publish([attacker.sign(0, **describe_pool([peer_id(FIRST_KEY + 1)]))])
 
-    async def scenario(run: Run) -> None:
-        attacker = await start_with_sealer(run)
-        before = run.admin.ledger.replica
-        await run.decide(RemoveSealer(SEALER.id))
-        replica = before if reset == "old" else run.admin.ledger.replica
-        for key in range(MAX_MANIFEST_READS + 2):
-            await attacker.offer(key, forge_seal(attacker, replica), list(run.nodes.values()))
-        attacker.invite = None
-        await attacker.publish([attacker.sign(0, **describe_pool([peer_id(FIRST_KEY + 1)]))])
-
-        await run.train()
-        await run.seal()
-        await run.start(NEWCOMER)
-        await run.converge()
-        for node in run.nodes.values():
-            assert get_visible(node.ledger.records).keys() == run.honest_ids
-            assert node.ledger.sum_check.wrong is None
-            run.assert_exact_sum(node)
-
-    run_scenario(scenario, backend, is_public=True)
+    await run.train()
+    await run.seal()
+    await run.start(NEWCOMER)
+    await run.converge()
+    for node in run.nodes.values():
+        assert get_visible(node.ledger.records).keys() == run.honest_ids
+        assert node.ledger.sum_check.wrong is None
+        run.assert_exact_sum(node)

@@ -6,7 +6,8 @@ old invite with the banned key and with fresh keys. For attacks 1 to 3, it is al
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -17,28 +18,27 @@ from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.diloco.rounds.participation import MIN_COUNTED_NEW_GUESTS
 from spikemesh.swarm.codec.records import MAX_ROUNDS, MAX_TOKENS
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
-from spikemesh.swarm.crdt import Record, SignedManifest
+from spikemesh.swarm.crdt import Genesis, Record, SignedManifest
 from spikemesh.swarm.crdt.moderation import AddInvite, BanKey, Retract
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
 from testbed.sealing import get_visible
-from testbed.simulator.cluster import get_digests
+from testbed.simulator.cluster import get_digests, make_budget_genesis
 from testbed.simulator.fixtures import ADMIN_KEY, make_identity
 from testbed.simulator.forgery import Forgery, forge_manifest, read_sum
 from tests.swarm.hostile.runs import (
-    BACKENDS,
     FIRST_KEY,
     NEWCOMER,
     Attacker,
-    Backend,
     Run,
-    run_scenario,
+    open_run,
 )
+from tests.swarm.node.mesh import each_backend
 
 NON_MEMBERS = ("outsider", "guest", "banned")
 ATTACKER_INVITE = ADMIN_KEY.derive_invite("attacker")
 
-pytestmark = pytest.mark.parametrize("backend", BACKENDS)
+pytestmark = each_backend
 
 
 class Attack:
@@ -106,10 +106,11 @@ def copy_signature(genuine: SignedManifest, forgery: Forgery) -> Forgery:
     return Forgery(SignedManifest(blake3(wire).digest(), forgery.signed.body, wire), forgery.blobs)
 
 
-def run_attack(
-    scenario: Callable[[Attack], Awaitable[None]], backend: Backend, role: str, *, has_budget: bool = False
-) -> None:
-    run_scenario(lambda run: scenario(Attack(run, role)), backend, is_public=role == "guest", has_budget=has_budget)
+@pytest.fixture
+@asynccontextmanager
+async def attack(backend: str, role: str, genesis: Genesis) -> AsyncIterator[Attack]:
+    async with open_run(backend, replace(genesis, is_public=role == "guest")) as run:
+        yield Attack(run, role)
 
 
 def start_rounds(node: Node, folder: Path) -> RoundManager:
@@ -121,121 +122,99 @@ def start_rounds(node: Node, folder: Path) -> RoundManager:
 @pytest.mark.long
 @pytest.mark.parametrize("role", [*NON_MEMBERS, "member"])
 @pytest.mark.parametrize(("num_members", "num_rounds", "num_updates"), [(4, 6, 19), (1, 1, 1)], ids=["a1", "a2"])
-def test_a1_a2_forged_snapshot_is_never_adopted(
-    backend: Backend, role: str, num_members: int, num_rounds: int, num_updates: int
+async def test_a1_a2_forged_snapshot_is_never_adopted(
+    attack: Attack, num_members: int, num_rounds: int, num_updates: int
 ) -> None:
     """The attacker publishes tiny updates, withholds a delta and offers snapshots, also to a node that is empty."""
-
-    async def scenario(attack: Attack) -> None:
-        run = attack.run
-        attacker = attack.attacker
-        await attack.start(num_members, num_rounds)
-        await attack.send([attacker.sign(0, seq) for seq in range(2, 2 + num_updates)])
-        await run.seal()
-        withheld = attacker.sign(0, 100)
-        attacker.withheld.add(withheld.body.delta_hash)
-        await attack.send([withheld])
-        before = get_digests(run.admin)
-        newcomer = await run.cluster.start(NEWCOMER)
-        await attack.offer_forged_snapshots([*run.nodes.values(), newcomer])
-        run.assert_exact_sum(newcomer)
-        await run.cluster.stop(NEWCOMER)
-        await run.start(NEWCOMER)
-        await run.converge()
-        assert get_digests(run.admin) == before
-        await attack.assert_unharmed()
-
-    run_attack(scenario, backend, role)
+    run = attack.run
+    attacker = attack.attacker
+    await attack.start(num_members, num_rounds)
+    await attack.send([attacker.sign(0, seq) for seq in range(2, 2 + num_updates)])
+    await run.seal()
+    withheld = attacker.sign(0, 100)
+    attacker.withheld.add(withheld.body.delta_hash)
+    await attack.send([withheld])
+    before = get_digests(run.admin)
+    newcomer = await run.cluster.start(NEWCOMER)
+    await attack.offer_forged_snapshots([*run.nodes.values(), newcomer])
+    run.assert_exact_sum(newcomer)
+    await run.cluster.stop(NEWCOMER)
+    await run.start(NEWCOMER)
+    await run.converge()
+    assert get_digests(run.admin) == before
+    await attack.assert_unharmed()
 
 
 @pytest.mark.parametrize("role", [*NON_MEMBERS, "member"])
-def test_a3_different_updates_for_two_halves_do_not_split_the_run(backend: Backend, role: str) -> None:
+async def test_a3_different_updates_for_two_halves_do_not_split_the_run(attack: Attack, role: str) -> None:
     """Both updates have the same signer and sequence number, and each half of the run receives only one."""
-
-    async def scenario(attack: Attack) -> None:
-        run = attack.run
-        attacker = attack.attacker
-        network = attack.run.cluster.network
-        await attack.start(4)
-        nodes = [*run.nodes.values()]
-        link = network.link
-        halves = {node.id: number // 2 for number, node in enumerate(nodes)}
-        network.link = lambda a, b, rng: None if {halves.get(a), halves.get(b)} == {0, 1} else link(a, b, rng)
-        records = [attacker.sign(0, 1 << 20) for _ in range(2)]
-        for record, half in zip(records, (nodes[:2], nodes[2:]), strict=True):
-            await attacker.publish([record], half)
-            if run.bucket is not None:
-                run.bucket.delete(f"updates/{record.id.hex()}")
-        await run.cluster.clock.sleep(0.01)
-        assert len({get_digests(node) for node in nodes}) == (2 if role == "member" else 1)
-        if role == "guest":
-            await attacker.wait_for_outcomes(records)
-        network.link = link
-        await attack.assert_unharmed()
-        assert [record.id in run.admin.ledger.records for record in records] == 2 * [role == "member"]
-
-    run_attack(scenario, backend, role)
+    run = attack.run
+    attacker = attack.attacker
+    network = attack.run.cluster.network
+    await attack.start(4)
+    nodes = [*run.nodes.values()]
+    link = network.link
+    halves = {node.id: number // 2 for number, node in enumerate(nodes)}
+    network.link = lambda a, b, rng: None if {halves.get(a), halves.get(b)} == {0, 1} else link(a, b, rng)
+    records = [attacker.sign(0, 1 << 20) for _ in range(2)]
+    for record, half in zip(records, (nodes[:2], nodes[2:]), strict=True):
+        await attacker.publish([record], half)
+        if run.bucket is not None:
+            run.bucket.delete(f"updates/{record.id.hex()}")
+    await run.cluster.clock.sleep(0.01)
+    assert len({get_digests(node) for node in nodes}) == (2 if role == "member" else 1)
+    if role == "guest":
+        await attacker.wait_for_outcomes(records)
+    network.link = link
+    await attack.assert_unharmed()
+    assert [record.id in run.admin.ledger.records for record in records] == 2 * [role == "member"]
 
 
 @pytest.mark.parametrize("role", NON_MEMBERS)
-def test_a4_junk_does_not_make_an_update_permanent(backend: Backend, role: str) -> None:
+async def test_a4_junk_does_not_make_an_update_permanent(attack: Attack, role: str) -> None:
     """The junk is larger than the disk budget. Afterward, the admin can still retract every update."""
-
-    async def scenario(attack: Attack) -> None:
-        run = attack.run
-        attacker = attack.attacker
-        await attack.start(budget_bytes=0)
-        await attack.send([first := attacker.sign(1)])
-        await run.seal()
-        num_junk = 1 + run.admin.ledger.budget_bytes // first.body.delta_bytes
-        await attack.send([attacker.sign(key % 40, 2, signal=-1) for key in range(num_junk)])
-        await attack.assert_unharmed()
-        assert run.count_pooled() == (role == "guest")
-        await run.decide(Retract(tuple(get_visible(run.admin.ledger.records))))
-        for node in run.nodes.values():
-            assert not any(chunk.values.any() for chunk in node.ledger.replica.accumulator.chunks)
-
-    run_attack(scenario, backend, role)
+    run = attack.run
+    attacker = attack.attacker
+    await attack.start(budget_bytes=0)
+    await attack.send([first := attacker.sign(1)])
+    await run.seal()
+    num_junk = 1 + run.admin.ledger.budget_bytes // first.body.delta_bytes
+    await attack.send([attacker.sign(key % 40, 2, signal=-1) for key in range(num_junk)])
+    await attack.assert_unharmed()
+    assert run.count_pooled() == (role == "guest")
+    await run.decide(Retract(tuple(get_visible(run.admin.ledger.records))))
+    for node in run.nodes.values():
+        assert not any(chunk.values.any() for chunk in node.ledger.replica.accumulator.chunks)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("role", NON_MEMBERS)
-def test_a5_many_keys_dilute_no_more_than_a_few_workers(backend: Backend, role: str, tmp_path: Path) -> None:
+async def test_a5_many_keys_dilute_no_more_than_a_few_workers(attack: Attack, role: str, tmp_path: Path) -> None:
     """Each of 200 keys sends a helpful update. Three other members train meanwhile."""
-
-    async def scenario(attack: Attack) -> None:
-        run = attack.run
-        await attack.start()
-        rounds = start_rounds(await run.start(NEWCOMER), tmp_path)
-        await attack.send([attack.attacker.sign(key, 2) for key in range(200)])
-        await attack.assert_unharmed()
-        assert run.count_pooled() == (200 if role == "guest" else 0)
-        assert rounds.measure_participation() == (4 + MIN_COUNTED_NEW_GUESTS * (role == "guest"), 0.0)
-
-    run_attack(scenario, backend, role)
+    run = attack.run
+    await attack.start()
+    rounds = start_rounds(await run.start(NEWCOMER), tmp_path)
+    await attack.send([attack.attacker.sign(key, 2) for key in range(200)])
+    await attack.assert_unharmed()
+    assert run.count_pooled() == (200 if role == "guest" else 0)
+    assert rounds.measure_participation() == (4 + MIN_COUNTED_NEW_GUESTS * (role == "guest"), 0.0)
 
 
 @pytest.mark.parametrize("role", NON_MEMBERS)
-def test_a6_poisoned_delta_changes_nothing(backend: Backend, role: str) -> None:
-    async def scenario(attack: Attack) -> None:
-        await attack.start()
-        before = get_digests(attack.run.admin)
-        await attack.send([attack.attacker.sign(key, 2, signal=-1) for key in range(2)])
-        assert {get_digests(node) for node in attack.run.nodes.values()} == {before}
-        await attack.assert_unharmed()
-
-    run_attack(scenario, backend, role)
+async def test_a6_poisoned_delta_changes_nothing(attack: Attack) -> None:
+    await attack.start()
+    before = get_digests(attack.run.admin)
+    await attack.send([attack.attacker.sign(key, 2, signal=-1) for key in range(2)])
+    assert {get_digests(node) for node in attack.run.nodes.values()} == {before}
+    await attack.assert_unharmed()
 
 
 @pytest.mark.parametrize("role", NON_MEMBERS)
-def test_a7_false_claims_do_not_end_the_run(backend: Backend, role: str, tmp_path: Path) -> None:
+@pytest.mark.genesis(make_budget_genesis(10**6))
+async def test_a7_false_claims_do_not_end_the_run(attack: Attack, tmp_path: Path) -> None:
     """Five keys outnumber the members, and each claims the last round and the whole budget in two updates."""
-
-    async def scenario(attack: Attack) -> None:
-        await attack.start()
-        claims = {"round": MAX_ROUNDS, "num_tokens": MAX_TOKENS}
-        await attack.send([attack.attacker.sign(key, seq, **claims) for key in range(5) for seq in (2, 3)])
-        await attack.assert_unharmed()
-        assert not start_rounds(await attack.run.start(NEWCOMER), tmp_path).is_finished
-
-    run_attack(scenario, backend, role, has_budget=True)
+    await attack.start()
+    claims = {"round": MAX_ROUNDS, "num_tokens": MAX_TOKENS}
+    await attack.send([attack.attacker.sign(key, seq, **claims) for key in range(5) for seq in (2, 3)])
+    await attack.assert_unharmed()
+    assert not start_rounds(await attack.run.start(NEWCOMER), tmp_path).is_finished

@@ -15,7 +15,7 @@ from spikemesh.swarm.sync import repair
 from testbed.simulator.disk import MemoryStore
 from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0
 from tests.swarm.ledger.long_history import Pair, make_pairs, seal_pairs
-from tests.swarm.node.mesh import Mesh, run_in_mesh
+from tests.swarm.node.mesh import Mesh
 
 PAIRS = make_pairs(5, 5 * PAGE_RECORDS)
 OTHER_PAIRS = make_pairs(6, 2 * PAGE_RECORDS)
@@ -100,49 +100,39 @@ def test_download_that_is_overtaken_leaves_nothing_behind() -> None:
     check_blobs(own, list_deltas(PAIRS))
 
 
-def test_lost_page_of_an_interrupted_download_does_not_block_the_next() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        sealer = await mesh.join(0)
-        seal_pairs(sealer.ledger, PAIRS[:400])
-        other = open_ledger(MemoryStore())
-        seal_pairs(other, OTHER_PAIRS[:300])
-        node = await mesh.join(1, is_connected=False)
-        staged = download(node.ledger, other)
-        node.ledger.store.blobs.delete(staged.body.pages[0].hash)
-        await mesh.stop(1)
-        await mesh.wait_until_equal(sealer, await mesh.join(1))
-
-    run_in_mesh("gossip", scenario)
+async def test_lost_page_of_an_interrupted_download_does_not_block_the_next(mesh: Mesh) -> None:
+    sealer = await mesh.join(0)
+    seal_pairs(sealer.ledger, PAIRS[:400])
+    other = open_ledger(MemoryStore())
+    seal_pairs(other, OTHER_PAIRS[:300])
+    node = await mesh.join(1, is_connected=False)
+    staged = download(node.ledger, other)
+    node.ledger.store.blobs.delete(staged.body.pages[0].hash)
+    await mesh.stop(1)
+    await mesh.wait_until_equal(sealer, await mesh.join(1))
 
 
-def test_large_store_is_cleaned_up_after_it_has_started(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_store_is_cleaned_up_after_it_has_started(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledger, "MAX_BLOBS_AT_START", 0)
-
-    async def scenario(mesh: Mesh) -> None:
-        node = await mesh.join(0)
-        seal_pairs(node.ledger, PAIRS[:700])
-        await mesh.stop(0)
-        node = await mesh.join(0, budget_bytes=BUDGET_BYTES)
-        assert node.ledger.store.blobs.has(PAIRS[0][0].body.delta_hash)
-        await mesh.clock.sleep(2 * repair.PERIOD_S)
-        check_blobs(node.ledger, list_deltas(PAIRS))
-
-    run_in_mesh("gossip", scenario)
+    node = await mesh.join(0)
+    seal_pairs(node.ledger, PAIRS[:700])
+    await mesh.stop(0)
+    node = await mesh.join(0, budget_bytes=BUDGET_BYTES)
+    assert node.ledger.store.blobs.has(PAIRS[0][0].body.delta_hash)
+    await mesh.clock.sleep(2 * repair.PERIOD_S)
+    check_blobs(node.ledger, list_deltas(PAIRS))
 
 
-def test_restored_update_whose_delta_a_node_never_had_is_no_damage() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        admin = await mesh.join(0)
-        records = await mesh.publish(0, 50)
-        point = admin.ledger.replica
-        await mesh.decide(Retract((records[-1].id,)))
-        mesh.is_withheld = lambda digest: digest == records[-1].body.delta_hash
-        node = await mesh.join(1)
-        await mesh.clock.sleep(2 * repair.PERIOD_S)
-        await admin.admin.apply(None, point)
-        await mesh.settle(50)
-        assert node.ledger.archive.num_reversible == 0
-        await mesh.clock.sleep(2 * repair.PERIOD_S)
-        assert not mesh.find_events(1, Code.FILE_DAMAGED)
-
-    run_in_mesh("gossip", scenario)
+async def test_restored_update_whose_delta_a_node_never_had_is_no_damage(mesh: Mesh) -> None:
+    admin = await mesh.join(0)
+    records = await mesh.publish(0, 50)
+    point = admin.ledger.replica
+    await mesh.decide(Retract((records[-1].id,)))
+    mesh.is_withheld = lambda digest: digest == records[-1].body.delta_hash
+    node = await mesh.join(1)
+    await mesh.clock.sleep(2 * repair.PERIOD_S)
+    await admin.admin.apply(None, point)
+    await mesh.settle(50)
+    assert node.ledger.archive.num_reversible == 0
+    await mesh.clock.sleep(2 * repair.PERIOD_S)
+    assert not mesh.find_events(1, Code.FILE_DAMAGED)

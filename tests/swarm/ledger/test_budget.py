@@ -80,100 +80,90 @@ def test_startup_deletes_orphan_blobs_but_keeps_the_initial_weights(tmp_path: Pa
 
 
 @pytest.mark.parametrize("command", ["retract", "rollback"])
-def test_moderation_reaches_exactly_as_far_as_the_archive(command: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        admin = await mesh.join(0, budget_bytes=0)
-        _ = await mesh.join(1)
-        for _ in range(4):
-            await mesh.publish(0, 20)
-            await mesh.seal()
-        await mesh.publish(0, 2)
-        await mesh.settle(82)
-        ledger = admin.ledger
-        ids = [*get_visible(admin.ledger.manifest)]
-        reach = ledger.archive.num_reversible
-        assert 0 < reach < len(ids)
+async def test_moderation_reaches_exactly_as_far_as_the_archive(mesh: Mesh, command: str) -> None:
+    admin = await mesh.join(0, budget_bytes=0)
+    _ = await mesh.join(1)
+    for _ in range(4):
+        await mesh.publish(0, 20)
+        await mesh.seal()
+    await mesh.publish(0, 2)
+    await mesh.settle(82)
+    ledger = admin.ledger
+    ids = [*get_visible(admin.ledger.manifest)]
+    reach = ledger.archive.num_reversible
+    assert 0 < reach < len(ids)
 
-        async def undo(record_id: bytes) -> None:
-            await mesh.decide(Retract((record_id,)) if command == "retract" else Rollback(record_id))
+    async def undo(record_id: bytes) -> None:
+        await mesh.decide(Retract((record_id,)) if command == "retract" else Rollback(record_id))
 
-        def describe() -> object:
-            return (
-                get_digests(admin),
-                [*ledger.store.blobs.hashes()],
-                ledger.store.records(),
-                ledger.archive.num_reversible,
-            )
+    def describe() -> object:
+        return (
+            get_digests(admin),
+            [*ledger.store.blobs.hashes()],
+            ledger.store.records(),
+            ledger.archive.num_reversible,
+        )
 
-        before = describe()
-        with pytest.raises(ModerationError, match="nothing was changed"):
-            await undo(ids[-reach - 1])
-        assert describe() == before
-        await undo(ids[-reach])
-        await mesh.settle(81 if command == "retract" else 80 - reach)
-
-    run_in_mesh("gossip", scenario)
+    before = describe()
+    with pytest.raises(ModerationError, match="nothing was changed"):
+        await undo(ids[-reach - 1])
+    assert describe() == before
+    await undo(ids[-reach])
+    await mesh.settle(81 if command == "retract" else 80 - reach)
 
 
 @pytest.mark.long
 @each_backend
-def test_members_train_without_a_sealer_until_the_budget_is_full(tmp_path: Path, backend: str) -> None:
+async def test_members_train_without_a_sealer_until_the_budget_is_full(mesh: Mesh, tmp_path: Path) -> None:
     """Members join, train, leave and return while the sealer is offline. They pause, and resume when it is back."""
     num_rounds = 40
+    volunteers = {}
+    tasks = {}
 
-    async def scenario(mesh: Mesh) -> None:
-        volunteers = {}
-        tasks = {}
+    async def train(number: int) -> None:
+        await mesh.join(number, budget_bytes=0)
+        volunteers[number], _ = mesh.make_worker(number, tmp_path, num_rounds)
+        tasks[number] = asyncio.ensure_future(volunteers[number].run())
+        await mesh.clock.sleep(3.3 * ROUND_S)
 
-        async def train(number: int) -> None:
-            await mesh.join(number, budget_bytes=0)
-            volunteers[number], _ = mesh.make_worker(number, tmp_path, num_rounds)
-            tasks[number] = asyncio.ensure_future(volunteers[number].run())
-            await mesh.clock.sleep(3.3 * ROUND_S)
+    await mesh.join(0, budget_bytes=0)
+    await mesh.leave(0)
+    await train(1)
+    await train(2)
+    tasks[1].cancel()
+    await asyncio.wait([tasks[1]])
+    await mesh.leave(1)
+    await train(3)
+    await train(1)
+    await mesh.clock.sleep(num_rounds * ROUND_S)
+    for number, node in mesh.nodes.items():
+        statistics = volunteers[number].statistics()
+        assert (statistics.state, statistics.pause_reason.code) == ("paused", Code.PAUSED_BUDGET_FULL)
+        assert node.ledger.manifest.body.num_updates == 0 and len(node.ledger.records.counts) == 3
+        check_archive(node.ledger)
+    published = {record.id for node in mesh.nodes.values() for record in node.ledger.records}
 
-        await mesh.join(0, budget_bytes=0)
-        await mesh.leave(0)
-        await train(1)
-        await train(2)
-        tasks[1].cancel()
-        await asyncio.wait([tasks[1]])
-        await mesh.leave(1)
-        await train(3)
-        await train(1)
-        await mesh.clock.sleep(num_rounds * ROUND_S)
-        for number, node in mesh.nodes.items():
-            statistics = volunteers[number].statistics()
-            assert (statistics.state, statistics.pause_reason.code) == ("paused", Code.PAUSED_BUDGET_FULL)
-            assert node.ledger.manifest.body.num_updates == 0 and len(node.ledger.records.counts) == 3
-            check_archive(node.ledger)
-        published = {record.id for node in mesh.nodes.values() for record in node.ledger.records}
-
-        admin = await mesh.join(0, budget_bytes=0)
-        await asyncio.wait_for(asyncio.gather(*tasks.values()), 4 * num_rounds * ROUND_S)
-        await mesh.settle()
-        assert published < get_visible(admin.ledger.records).keys()
-        records = admin.ledger.records
-        assert [records.get_latest(key).round for key in records.counts] == [num_rounds] * 3
-        for node in mesh.nodes.values():
-            check_archive(node.ledger)
-
-    run_in_mesh(backend, scenario)
+    admin = await mesh.join(0, budget_bytes=0)
+    await asyncio.wait_for(asyncio.gather(*tasks.values()), 4 * num_rounds * ROUND_S)
+    await mesh.settle()
+    assert published < get_visible(admin.ledger.records).keys()
+    records = admin.ledger.records
+    assert [records.get_latest(key).round for key in records.counts] == [num_rounds] * 3
+    for node in mesh.nodes.values():
+        check_archive(node.ledger)
 
 
 @each_backend
-def test_full_node_refuses_updates_and_recovers_with_the_next_manifest(backend: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(1)
-        small = await mesh.join(2, budget_bytes=0)
-        await mesh.publish(1, 100)
-        await mesh.clock.sleep(60.0)
-        assert small.ledger.is_full and len(small.ledger.records) < 100
-        check_archive(small.ledger)
-        num_downloads = mesh.downloads.total()
-        await mesh.clock.sleep(60.0)
-        assert mesh.downloads.total() == num_downloads, "a full node must not download deltas that it cannot keep"
-        await mesh.join(0)
-        await mesh.wait_until(lambda: not small.ledger.is_full, timeout_s=60)
-        await mesh.settle(100)
-
-    run_in_mesh(backend, scenario)
+async def test_full_node_refuses_updates_and_recovers_with_the_next_manifest(mesh: Mesh) -> None:
+    await mesh.join(1)
+    small = await mesh.join(2, budget_bytes=0)
+    await mesh.publish(1, 100)
+    await mesh.clock.sleep(60.0)
+    assert small.ledger.is_full and len(small.ledger.records) < 100
+    check_archive(small.ledger)
+    num_downloads = mesh.downloads.total()
+    await mesh.clock.sleep(60.0)
+    assert mesh.downloads.total() == num_downloads, "a full node must not download deltas that it cannot keep"
+    await mesh.join(0)
+    await mesh.wait_until(lambda: not small.ledger.is_full, timeout_s=60)
+    await mesh.settle(100)

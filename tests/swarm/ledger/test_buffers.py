@@ -23,9 +23,11 @@ from spikemesh.swarm.store import get_blob_path
 from testbed.simulator.disk import MemoryStore
 from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0, describe_pool, make_identity, make_update, peer_id
 from tests.support.buffers import BUFFER_GENESIS, make_buffers, make_delta_with
-from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.swarm.node.mesh import Mesh, each_backend
 
 POISON = 1e30
+
+pytestmark = pytest.mark.genesis(BUFFER_GENESIS)
 
 
 async def publish(mesh: Mesh, number: int, weight: int = WEIGHT_ONE // 2, **values: float) -> Record:
@@ -49,138 +51,124 @@ async def settle(mesh: Mesh, num_visible: int) -> Buffers:
 
 
 @each_backend
-def test_buffers_survive_sealing_and_pruning(backend: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        admin = await mesh.join(0, budget_bytes=0)
-        await mesh.join(1, budget_bytes=0)
-        first = await publish(mesh, 1, mask=True, var=8)
-        await settle(mesh, 1)
-        await publish(mesh, 0, var=4)
-        assert await settle(mesh, 2) == make_buffers(mask=True, var=6)
-        digest = admin.ledger.replica.digest
-        await mesh.seal()
-        await settle(mesh, 2)
-        assert admin.ledger.replica.digest == digest != admin.ledger.replica.accumulator.digest
-        if backend == "gossip":
-            assert not mesh.downloads[admin.ledger.manifest.body.buffers.hash], "node 1 has computed them itself"
-        await mesh.leave(1)
-        for count in range(60):
-            await publish(mesh, 0, count=count)
-            if count % 10 == 9:
-                await mesh.seal()
-        assert not admin.ledger.store.blobs.has(first.body.delta_hash)
-        await publish(mesh, 0, var=2)
-        await mesh.join(1, budget_bytes=0)
-        await mesh.join(2)
-        assert await settle(mesh, 63) == make_buffers(count=59, mask=True, var=4)
+async def test_buffers_survive_sealing_and_pruning(mesh: Mesh, backend: str) -> None:
+    admin = await mesh.join(0, budget_bytes=0)
+    await mesh.join(1, budget_bytes=0)
+    first = await publish(mesh, 1, mask=True, var=8)
+    await settle(mesh, 1)
+    await publish(mesh, 0, var=4)
+    assert await settle(mesh, 2) == make_buffers(mask=True, var=6)
+    digest = admin.ledger.replica.digest
+    await mesh.seal()
+    await settle(mesh, 2)
+    assert admin.ledger.replica.digest == digest != admin.ledger.replica.accumulator.digest
+    if backend == "gossip":
+        assert not mesh.downloads[admin.ledger.manifest.body.buffers.hash], "node 1 has computed them itself"
+    await mesh.leave(1)
+    for count in range(60):
+        await publish(mesh, 0, count=count)
+        if count % 10 == 9:
+            await mesh.seal()
+    assert not admin.ledger.store.blobs.has(first.body.delta_hash)
+    await publish(mesh, 0, var=2)
+    await mesh.join(1, budget_bytes=0)
+    await mesh.join(2)
+    assert await settle(mesh, 63) == make_buffers(count=59, mask=True, var=4)
 
-        retracted = await publish(mesh, 0, count=-1)
-        await mesh.seal()
-        await mesh.decide(Retract((retracted.id,)))
-        assert await settle(mesh, 63) == make_buffers(count=59, mask=True, var=4), "the others are not computed anew"
-
-    run_in_mesh(backend, scenario, genesis=BUFFER_GENESIS)
+    retracted = await publish(mesh, 0, count=-1)
+    await mesh.seal()
+    await mesh.decide(Retract((retracted.id,)))
+    assert await settle(mesh, 63) == make_buffers(count=59, mask=True, var=4), "the others are not computed anew"
 
 
 @pytest.mark.long
 @each_backend
 @pytest.mark.parametrize("seed", range(3))
-def test_concurrent_updates_and_racing_sealers_converge(backend: str, seed: int) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        rng = random.Random(seed)
-        await mesh.join(0)
-        await mesh.decide(AddSealer(peer_id(1)))
-        await mesh.join(1)
-        await mesh.join(2)
-        await settle(mesh, 0)
-        await mesh.stop(1)
-        await mesh.join(1, is_connected=False)
-        for count in range(18):
-            number = count % 3
-            await publish(mesh, number, rng.randint(1, WEIGHT_ONE), var=rng.uniform(1, 2), count=count)
-            if number < 2 and rng.random() < 0.4:
-                await mesh.seal(number)
-            await mesh.clock.sleep(rng.choice([0, 0, 3]))
-        await mesh.connect(1)
-        variances = (await settle(mesh, 18)).arrays["var"]
-        assert 1 < variances[0] < 2
-
-    run_in_mesh(backend, scenario, genesis=BUFFER_GENESIS)
+async def test_concurrent_updates_and_racing_sealers_converge(mesh: Mesh, seed: int) -> None:
+    rng = random.Random(seed)
+    await mesh.join(0)
+    await mesh.decide(AddSealer(peer_id(1)))
+    await mesh.join(1)
+    await mesh.join(2)
+    await settle(mesh, 0)
+    await mesh.stop(1)
+    await mesh.join(1, is_connected=False)
+    for count in range(18):
+        number = count % 3
+        await publish(mesh, number, rng.randint(1, WEIGHT_ONE), var=rng.uniform(1, 2), count=count)
+        if number < 2 and rng.random() < 0.4:
+            await mesh.seal(number)
+        await mesh.clock.sleep(rng.choice([0, 0, 3]))
+    await mesh.connect(1)
+    variances = (await settle(mesh, 18)).arrays["var"]
+    assert 1 < variances[0] < 2
 
 
 @each_backend
 @pytest.mark.parametrize("removal", ["retract from the tail", "retract", "roll back", "restore"])
-def test_removal_leaves_no_trace(backend: str, removal: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        admin = await mesh.join(0)
-        await mesh.join(1)
-        await publish(mesh, 0, var=8)
-        await settle(mesh, 1)
-        earlier = admin.ledger.replica
-        poison = await publish(mesh, 1, var=POISON, mask=True)
-        await settle(mesh, 2)
-        await publish(mesh, 0, var=4)
-        if removal != "retract from the tail":
-            await mesh.seal()
-        assert (await settle(mesh, 3)).arrays["var"][0] > POISON / 5
-        if removal == "restore":
-            await admin.admin.apply(None, earlier)
-        else:
-            await mesh.decide(Rollback(poison.id) if removal == "roll back" else Retract((poison.id,)))
-        await mesh.join(2)
-        num_visible, variance = (2, 6) if "retract" in removal else (1, 8)
-        assert await settle(mesh, num_visible) == make_buffers(var=variance)
-
-    run_in_mesh(backend, scenario, genesis=BUFFER_GENESIS)
+async def test_removal_leaves_no_trace(mesh: Mesh, removal: str) -> None:
+    admin = await mesh.join(0)
+    await mesh.join(1)
+    await publish(mesh, 0, var=8)
+    await settle(mesh, 1)
+    earlier = admin.ledger.replica
+    poison = await publish(mesh, 1, var=POISON, mask=True)
+    await settle(mesh, 2)
+    await publish(mesh, 0, var=4)
+    if removal != "retract from the tail":
+        await mesh.seal()
+    assert (await settle(mesh, 3)).arrays["var"][0] > POISON / 5
+    if removal == "restore":
+        await admin.admin.apply(None, earlier)
+    else:
+        await mesh.decide(Rollback(poison.id) if removal == "roll back" else Retract((poison.id,)))
+    await mesh.join(2)
+    num_visible, variance = (2, 6) if "retract" in removal else (1, 8)
+    assert await settle(mesh, num_visible) == make_buffers(var=variance)
 
 
-def test_sealer_cannot_sign_nan_and_its_removal_undoes_other_values() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        admin = await mesh.join(0)
-        await mesh.decide(AddSealer(peer_id(1)))
-        rogue = await mesh.join(1)
-        await publish(mesh, 0, var=8)
-        await settle(mesh, 1)
-        ledger = rogue.ledger
-        draft = seal(ledger.records, rogue.id)
-        chunks = ledger.seal(draft)
-        invalid = sign_draft(ledger, draft, chunks, make_identity(1), make_buffers(var=float("nan")))
-        ledger.store.blobs.put_verified(draft.body.pages[0].hash, pack_records(draft.history))
-        assert not await admin.context.catch_up.adopt(invalid.signed, [rogue.transport.address])
-        assert "NaN" in mesh.find_events(0, Code.CATCH_UP_FAILED)[-1].fields["reason"]
+async def test_sealer_cannot_sign_nan_and_its_removal_undoes_other_values(mesh: Mesh) -> None:
+    admin = await mesh.join(0)
+    await mesh.decide(AddSealer(peer_id(1)))
+    rogue = await mesh.join(1)
+    await publish(mesh, 0, var=8)
+    await settle(mesh, 1)
+    ledger = rogue.ledger
+    draft = seal(ledger.records, rogue.id)
+    chunks = ledger.seal(draft)
+    invalid = sign_draft(ledger, draft, chunks, make_identity(1), make_buffers(var=float("nan")))
+    ledger.store.blobs.put_verified(draft.body.pages[0].hash, pack_records(draft.history))
+    assert not await admin.context.catch_up.adopt(invalid.signed, [rogue.transport.address])
+    assert "NaN" in mesh.find_events(0, Code.CATCH_UP_FAILED)[-1].fields["reason"]
 
-        forged = sign_draft(ledger, draft, chunks, make_identity(1), make_buffers(var=POISON, mask=True))
-        assert await rogue.admission.change(ledger.adopt, forged)
-        assert await settle(mesh, 1) == make_buffers(var=POISON, mask=True)
-        await mesh.decide(RemoveSealer(rogue.id))
-        assert await settle(mesh, 1) == make_buffers(var=8)
-
-    run_in_mesh("gossip", scenario, genesis=BUFFER_GENESIS)
+    forged = sign_draft(ledger, draft, chunks, make_identity(1), make_buffers(var=POISON, mask=True))
+    assert await rogue.admission.change(ledger.adopt, forged)
+    assert await settle(mesh, 1) == make_buffers(var=POISON, mask=True)
+    await mesh.decide(RemoveSealer(rogue.id))
+    assert await settle(mesh, 1) == make_buffers(var=8)
 
 
 @each_backend
-def test_lost_buffers_are_rebuilt_or_downloaded(backend: str, tmp_path: Path) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        admin = await mesh.join(0)
-        await publish(mesh, 0, var=8)
-        await publish(mesh, 0, var=4)
-        await mesh.seal()
-        digest = admin.ledger.manifest.body.buffers.hash
-        await mesh.leave(0)
-        get_blob_path(tmp_path / "node-0" / "blobs", digest).write_bytes(b"damaged")
-        assert not (await mesh.join(0)).ledger.is_damaged, "it still has all deltas"
+@pytest.mark.on_disk
+async def test_lost_buffers_are_rebuilt_or_downloaded(mesh: Mesh, backend: str, tmp_path: Path) -> None:
+    admin = await mesh.join(0)
+    await publish(mesh, 0, var=8)
+    await publish(mesh, 0, var=4)
+    await mesh.seal()
+    digest = admin.ledger.manifest.body.buffers.hash
+    await mesh.leave(0)
+    get_blob_path(tmp_path / "node-0" / "blobs", digest).write_bytes(b"damaged")
+    assert not (await mesh.join(0)).ledger.is_damaged, "it still has all deltas"
 
-        if backend == "bucket":
-            del mesh.bucket.objects[f"blobs/{digest.hex()}"]
-        await mesh.join(1)
-        await settle(mesh, 2)
-        await mesh.leave(1)
-        for lost in (digest, admin.ledger.manifest.history[0].body.delta_hash):
-            get_blob_path(tmp_path / "node-1" / "blobs", lost).unlink(missing_ok=True)
-        await mesh.join(1)
-        assert await settle(mesh, 2) == make_buffers(var=6)
-
-    run_in_mesh(backend, scenario, tmp_path, BUFFER_GENESIS)
+    if backend == "bucket":
+        del mesh.bucket.objects[f"blobs/{digest.hex()}"]
+    await mesh.join(1)
+    await settle(mesh, 2)
+    await mesh.leave(1)
+    for lost in (digest, admin.ledger.manifest.history[0].body.delta_hash):
+        get_blob_path(tmp_path / "node-1" / "blobs", lost).unlink(missing_ok=True)
+    await mesh.join(1)
+    assert await settle(mesh, 2) == make_buffers(var=6)
 
 
 VALID = make_buffers(count=1, var=[2, -3e38]).encode()
@@ -224,21 +212,18 @@ def test_valid_buffers_need_a_member_and_a_run_that_has_them() -> None:
         sign_manifest(body, GENESIS, make_identity(0).private_key)
 
 
-def test_resealing_keeps_the_later_buffers_and_drops_the_retracted_ones() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(0)
-        await mesh.join(1, budget_bytes=0)
-        await mesh.decide(AddSealer(peer_id(1)))
-        retracted = await publish(mesh, 0, var=POISON)
-        await settle(mesh, 1)
-        await mesh.stop(0)
-        for count in range(60):
-            await publish(mesh, 1, count=count)
-            if count % 10 == 9:
-                await mesh.seal(1)
-        await mesh.join(0, is_connected=False)
-        await mesh.decide(Retract((retracted.id,)))
-        await mesh.connect(0)
-        assert await settle(mesh, 60) == make_buffers(count=59)
-
-    run_in_mesh("gossip", scenario, genesis=BUFFER_GENESIS)
+async def test_resealing_keeps_the_later_buffers_and_drops_the_retracted_ones(mesh: Mesh) -> None:
+    await mesh.join(0)
+    await mesh.join(1, budget_bytes=0)
+    await mesh.decide(AddSealer(peer_id(1)))
+    retracted = await publish(mesh, 0, var=POISON)
+    await settle(mesh, 1)
+    await mesh.stop(0)
+    for count in range(60):
+        await publish(mesh, 1, count=count)
+        if count % 10 == 9:
+            await mesh.seal(1)
+    await mesh.join(0, is_connected=False)
+    await mesh.decide(Retract((retracted.id,)))
+    await mesh.connect(0)
+    assert await settle(mesh, 60) == make_buffers(count=59)

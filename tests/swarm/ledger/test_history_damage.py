@@ -22,7 +22,7 @@ from testbed.simulator.disk import MemoryStore
 from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0
 from tests.swarm.ledger.long_history import make_pairs, seal_pairs
 from tests.swarm.node.crash_sweep import Upstream
-from tests.swarm.node.mesh import Mesh, run_in_mesh
+from tests.swarm.node.mesh import Mesh
 from tests.swarm.sync.bucket_run import delete, flip, truncate
 
 Damage = Callable[[Path], None]
@@ -31,6 +31,8 @@ PAIRS = make_pairs(5, 3 * PAGE_RECORDS + 10)
 RECORDS = [record for record, _ in PAIRS]
 
 each_damage = pytest.mark.parametrize("damage", [flip, truncate, delete])
+
+pytestmark = pytest.mark.on_disk
 
 
 @pytest.fixture(scope="module")
@@ -68,24 +70,22 @@ def flip_in_key(path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("damage", [flip_in_key, truncate, delete])
 @pytest.mark.parametrize("is_running", [False, True], ids=["at the start", "while running"])
-def test_damaged_index_is_rebuilt(tmp_path: Path, image: Path, damage: Damage, is_running: bool) -> None:
+async def test_damaged_index_is_rebuilt(
+    mesh: Mesh, tmp_path: Path, image: Path, damage: Damage, is_running: bool
+) -> None:
     path = shutil.copytree(image, tmp_path / "node-0") / FILE_NAME
-
-    async def scenario(mesh: Mesh) -> None:
-        if not is_running:
-            damage(path)
-        node = await mesh.join(0)
-        if is_running:
-            damage(path)
-        await mesh.clock.sleep(2 * repair.PERIOD_S)
-        check_index(node.ledger)
-        assert not node.ledger.is_damaged
-        assert list_named_files(mesh, 0) == (set() if damage is delete else {path})
-        assert list_blobs(path.parent) == list_blobs(image)
-        await mesh.stop(0)
-        check_index((await mesh.join(0)).ledger)
-
-    run_in_mesh("gossip", scenario, tmp_path)
+    if not is_running:
+        damage(path)
+    node = await mesh.join(0)
+    if is_running:
+        damage(path)
+    await mesh.clock.sleep(2 * repair.PERIOD_S)
+    check_index(node.ledger)
+    assert not node.ledger.is_damaged
+    assert list_named_files(mesh, 0) == (set() if damage is delete else {path})
+    assert list_blobs(path.parent) == list_blobs(image)
+    await mesh.stop(0)
+    check_index((await mesh.join(0)).ledger)
 
 
 def list_blobs(folder: Path) -> set[str]:
@@ -123,32 +123,30 @@ async def restart_with_lost_page(mesh: Mesh, damage: Damage) -> tuple[Node, Path
 
 
 @each_damage
-def test_node_that_lost_an_old_page_names_it_works_on_and_downloads_it(
-    tmp_path: Path, image: Path, damage: Damage
+async def test_node_that_lost_an_old_page_names_it_works_on_and_downloads_it(
+    mesh: Mesh, tmp_path: Path, image: Path, damage: Damage
 ) -> None:
     folder = shutil.copytree(image, tmp_path / "node-0")
     shutil.copytree(image, tmp_path / "node-1")
+    node, path = await restart_with_lost_page(mesh, damage)
+    await mesh.clock.sleep(2 * repair.PERIOD_S)
+    assert list_named_files(mesh, 0) == {path}
+    assert node.repair.lost_files == (str(path),)
+    assert list_blobs(image) - list_blobs(folder) == {path.name}
+    check_index(node.ledger)
+    await mesh.publish(0, 2)
+    await mesh.seal()
 
-    async def scenario(mesh: Mesh) -> None:
-        node, path = await restart_with_lost_page(mesh, damage)
-        await mesh.clock.sleep(2 * repair.PERIOD_S)
-        assert list_named_files(mesh, 0) == {path}
-        assert node.repair.lost_files == (str(path),)
-        assert list_blobs(image) - list_blobs(folder) == {path.name}
-        check_index(node.ledger)
-        await mesh.publish(0, 2)
-        await mesh.seal()
-
-        peer = await mesh.join(1)
-        await mesh.connect(0)
-        await mesh.wait_until_equal(node, peer)
-        await mesh.wait_until(lambda: not node.repair.lost_files, timeout_s=2 * repair.PERIOD_S)
-        assert list(node.ledger.manifest.history)[: len(RECORDS)] == RECORDS
-
-    run_in_mesh("gossip", scenario, tmp_path)
+    peer = await mesh.join(1)
+    await mesh.connect(0)
+    await mesh.wait_until_equal(node, peer)
+    await mesh.wait_until(lambda: not node.repair.lost_files, timeout_s=2 * repair.PERIOD_S)
+    assert list(node.ledger.manifest.history)[: len(RECORDS)] == RECORDS
 
 
-def test_node_that_lost_an_old_page_and_its_index_recovers_from_a_peer(tmp_path: Path, image: Path) -> None:
+async def test_node_that_lost_an_old_page_and_its_index_recovers_from_a_peer(
+    mesh: Mesh, tmp_path: Path, image: Path
+) -> None:
     folder = shutil.copytree(image, tmp_path / "node-0")
     shutil.copytree(image, tmp_path / "node-1")
 
@@ -156,44 +154,35 @@ def test_node_that_lost_an_old_page_and_its_index_recovers_from_a_peer(tmp_path:
         path.unlink()
         (folder / FILE_NAME).unlink()
 
-    async def scenario(mesh: Mesh) -> None:
-        node, path = await restart_with_lost_page(mesh, delete_with_index)
-        assert node.ledger.is_damaged
-        assert list_blobs(image) - list_blobs(folder) == {path.name}
-        peer = await mesh.join(1)
-        await mesh.connect(0)
-        await mesh.wait_until_equal(node, peer)
-        check_index(node.ledger)
-
-    run_in_mesh("gossip", scenario, tmp_path)
+    node, path = await restart_with_lost_page(mesh, delete_with_index)
+    assert node.ledger.is_damaged
+    assert list_blobs(image) - list_blobs(folder) == {path.name}
+    peer = await mesh.join(1)
+    await mesh.connect(0)
+    await mesh.wait_until_equal(node, peer)
+    check_index(node.ledger)
 
 
-def test_loser_of_a_race_that_lost_a_page_recovers_without_its_index(tmp_path: Path, image: Path) -> None:
+async def test_loser_of_a_race_that_lost_a_page_recovers_without_its_index(
+    mesh: Mesh, tmp_path: Path, image: Path
+) -> None:
     folder = shutil.copytree(image, tmp_path / "node-0")
-
-    async def scenario(mesh: Mesh) -> None:
-        await restart_with_lost_page(mesh, delete)
-        await mesh.stop(0)
-        (folder / FILE_NAME).unlink()
-        winner = Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
-        seal_pairs(winner, make_pairs(6, len(PAIRS) + 1))
-        blobs = {digest: winner.store.blobs.get(digest) for digest in winner.store.blobs.hashes()}
-        node = await mesh.join(0)
-        assert await node.catch_up.adopt(winner.manifest.signed, [Upstream(blobs=blobs)])
-        assert node.ledger.replica == winner.replica
-
-    run_in_mesh("gossip", scenario, tmp_path)
+    await restart_with_lost_page(mesh, delete)
+    await mesh.stop(0)
+    (folder / FILE_NAME).unlink()
+    winner = Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
+    seal_pairs(winner, make_pairs(6, len(PAIRS) + 1))
+    blobs = {digest: winner.store.blobs.get(digest) for digest in winner.store.blobs.hashes()}
+    node = await mesh.join(0)
+    assert await node.catch_up.adopt(winner.manifest.signed, [Upstream(blobs=blobs)])
+    assert node.ledger.replica == winner.replica
 
 
-def test_lone_node_rewrites_a_full_page_that_it_has_in_memory(tmp_path: Path, image: Path) -> None:
+async def test_lone_node_rewrites_a_full_page_that_it_has_in_memory(mesh: Mesh, tmp_path: Path, image: Path) -> None:
     folder = shutil.copytree(image, tmp_path / "node-0")
-
-    async def scenario(mesh: Mesh) -> None:
-        node = await mesh.join(0)
-        page = node.ledger.manifest.history.pages[-1]
-        flip(get_blob_path(folder / "blobs", page.hash))
-        await mesh.clock.sleep(2 * repair.PERIOD_S)
-        assert mesh.find_events(0, Code.FILE_DAMAGED)
-        assert node.ledger.sums.read_blob(page.hash)
-
-    run_in_mesh("gossip", scenario, tmp_path)
+    node = await mesh.join(0)
+    page = node.ledger.manifest.history.pages[-1]
+    flip(get_blob_path(folder / "blobs", page.hash))
+    await mesh.clock.sleep(2 * repair.PERIOD_S)
+    assert mesh.find_events(0, Code.FILE_DAMAGED)
+    assert node.ledger.sums.read_blob(page.hash)

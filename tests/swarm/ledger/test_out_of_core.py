@@ -26,7 +26,7 @@ from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec, iter_tile
 from spikemesh.utils.files import scratch
 from testbed.deltas import Delta
 from testbed.simulator.fixtures import GENESIS, make_update
-from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.swarm.node.mesh import Mesh, each_backend
 
 SIZE = 4 * CHUNK_COORDINATES + 5
 
@@ -62,27 +62,26 @@ ONES = Delta(SIZE, np.arange(SIZE), np.ones(SIZE, np.int32))
 
 @pytest.mark.long
 @each_backend
-def test_sum_is_exact_through_snapshots_deltas_retraction_and_restart(tmp_path: Path, backend: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(0)
-        await mesh.publish(0, 50, delta=make_delta(SIZE, 0))
-        await mesh.seal()
-        await mesh.clock.sleep(3.0)
-        assert (await mesh.join(1)).catch_up.started_from_snapshot
-        await mesh.stop(1)
-        records = [(await mesh.publish(0, delta=make_delta(SIZE, n, 256)))[0] for n in range(TERMS_PER_PASS + 2)]
-        await mesh.seal()
-        await mesh.clock.sleep(3.0)
-        assert not (await mesh.join(1)).catch_up.started_from_snapshot
-        await mesh.publish(1, delta=make_delta(SIZE, 1))
-        await mesh.settle(50 + len(records) + 1)
-        await mesh.decide(Retract((records[0].id,)))
-        await mesh.settle(50 + len(records))
-        await mesh.stop(1)
-        await mesh.join(1, is_connected=False)
-        await mesh.settle(50 + len(records), timeout_s=0)
-
-    run_in_mesh(backend, scenario, tmp_path, make_genesis(SIZE))
+@pytest.mark.on_disk
+@pytest.mark.genesis(make_genesis(SIZE))
+async def test_sum_is_exact_through_snapshots_deltas_retraction_and_restart(mesh: Mesh) -> None:
+    await mesh.join(0)
+    await mesh.publish(0, 50, delta=make_delta(SIZE, 0))
+    await mesh.seal()
+    await mesh.clock.sleep(3.0)
+    assert (await mesh.join(1)).catch_up.started_from_snapshot
+    await mesh.stop(1)
+    records = [(await mesh.publish(0, delta=make_delta(SIZE, n, 256)))[0] for n in range(TERMS_PER_PASS + 2)]
+    await mesh.seal()
+    await mesh.clock.sleep(3.0)
+    assert not (await mesh.join(1)).catch_up.started_from_snapshot
+    await mesh.publish(1, delta=make_delta(SIZE, 1))
+    await mesh.settle(50 + len(records) + 1)
+    await mesh.decide(Retract((records[0].id,)))
+    await mesh.settle(50 + len(records))
+    await mesh.stop(1)
+    await mesh.join(1, is_connected=False)
+    await mesh.settle(50 + len(records), timeout_s=0)
 
 
 def test_ledger_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:
@@ -109,31 +108,27 @@ def test_ledger_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_backed_up", [False, True])
-def test_updates_that_arrive_during_a_merge_share_the_next_pass(
-    monkeypatch: pytest.MonkeyPatch, is_backed_up: bool
+async def test_updates_that_arrive_during_a_merge_share_the_next_pass(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch, is_backed_up: bool
 ) -> None:
     monkeypatch.setattr(admission, "MAX_DOWNLOADED_BYTES", 1 if is_backed_up else 1 << 20)
-
-    async def scenario(mesh: Mesh) -> None:
-        source = await mesh.join(0)
-        node = await mesh.join(1, is_connected=False)
-        records = await mesh.publish(0, 3)
-        batch_sizes = []
-        insert = node.ledger.insert
-        node.ledger.insert = lambda new, deltas: batch_sizes.append(len(new)) or insert(new, deltas)
-        for record in records:  # These need no download.
-            node.ledger.store.blobs.put_verified(
-                record.body.delta_hash, source.ledger.sums.read_blob(record.body.delta_hash)
-            )
-        async with node.admission._changed:  # As during a long merge.
-            tasks = []
-            for record in records:
-                tasks.append(asyncio.ensure_future(node.admission.admit([record.wire], source.transport.address)))
-                await mesh.clock.sleep(1.0)
-        await asyncio.gather(*tasks)
-        assert max(batch_sizes) == sum(batch_sizes) == (1 if is_backed_up else 3)
-
-    run_in_mesh("gossip", scenario)
+    source = await mesh.join(0)
+    node = await mesh.join(1, is_connected=False)
+    records = await mesh.publish(0, 3)
+    batch_sizes = []
+    insert = node.ledger.insert
+    node.ledger.insert = lambda new, deltas: batch_sizes.append(len(new)) or insert(new, deltas)
+    for record in records:  # These need no download.
+        node.ledger.store.blobs.put_verified(
+            record.body.delta_hash, source.ledger.sums.read_blob(record.body.delta_hash)
+        )
+    async with node.admission._changed:  # As during a long merge.
+        tasks = []
+        for record in records:
+            tasks.append(asyncio.ensure_future(node.admission.admit([record.wire], source.transport.address)))
+            await mesh.clock.sleep(1.0)
+    await asyncio.gather(*tasks)
+    assert max(batch_sizes) == sum(batch_sizes) == (1 if is_backed_up else 3)
 
 
 def test_old_versions_stay_valid_and_unused_regions_are_reused(tmp_path: Path) -> None:
@@ -160,19 +155,16 @@ def test_any_slice_of_the_weights_equals_the_formula(tmp_path: Path, span: slice
     assert np.array_equal(WeightsView(total, theta0, -26)[span], (theta0 + values / 2**26).astype(np.float32)[span])
 
 
-def test_weights_stay_readable_after_a_newer_manifest_has_replaced_their_chunks(tmp_path: Path) -> None:
+@pytest.mark.on_disk
+async def test_weights_stay_readable_after_a_newer_manifest_has_replaced_their_chunks(mesh: Mesh) -> None:
     """A trainer keeps reading the version that it last rebased onto."""
-
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(0)
-        await mesh.publish(0)
-        await mesh.seal()
-        await mesh.stop(0)
-        ledger = (await mesh.join(0)).ledger
-        old = ledger.replica.accumulator
-        expected = ledger.materialize(old)[:]
-        await mesh.publish(0)
-        await mesh.seal()
-        assert np.array_equal(ledger.materialize(old)[:], expected)
-
-    run_in_mesh("gossip", scenario, tmp_path)
+    await mesh.join(0)
+    await mesh.publish(0)
+    await mesh.seal()
+    await mesh.stop(0)
+    ledger = (await mesh.join(0)).ledger
+    old = ledger.replica.accumulator
+    expected = ledger.materialize(old)[:]
+    await mesh.publish(0)
+    await mesh.seal()
+    assert np.array_equal(ledger.materialize(old)[:], expected)

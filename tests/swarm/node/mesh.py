@@ -34,6 +34,7 @@ ROUND_S = 5.0
 """The virtual time that a round takes in `Mesh.make_worker`."""
 
 each_backend = pytest.mark.parametrize("backend", ["gossip", "bucket"])
+through_bucket = pytest.mark.parametrize("backend", ["bucket"])
 
 
 def add_bucket(node: Node, objects: Bucket | MemoryBucket, seed: int) -> None:

@@ -14,7 +14,7 @@ from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.sync import admission
 from testbed.hang import HANG_S
 from testbed.simulator.fixtures import peer_id
-from tests.swarm.node.mesh import Mesh, run_in_mesh
+from tests.swarm.node.mesh import Mesh
 
 
 def test_caller_outlasts_its_thread_however_often_it_is_canceled() -> None:
@@ -35,46 +35,41 @@ def test_caller_outlasts_its_thread_however_often_it_is_canceled() -> None:
 
 
 @pytest.mark.parametrize("kind", ["record", "decision"])
-def test_change_is_announced_although_its_task_is_canceled(kind: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        async def offload(work: Callable[..., Any], /, *args: Any) -> Any:
-            before = node.ledger.records
-            result = work(*args)
-            if node.ledger.records is not before:
-                raise asyncio.CancelledError  # As `run_in_thread` does, once the work is done.
-            return result
+async def test_change_is_announced_although_its_task_is_canceled(mesh: Mesh, kind: str) -> None:
+    async def offload(work: Callable[..., Any], /, *args: Any) -> Any:
+        before = node.ledger.records
+        result = work(*args)
+        if node.ledger.records is not before:
+            raise asyncio.CancelledError  # As `run_in_thread` does, once the work is done.
+        return result
 
-        source = await mesh.join(0)
-        node = await mesh.join(1, is_connected=False, offload=offload)
-        announced = []
-        node.gossip.announce = lambda records: announced.append("record")
-        node.gossip.announce_switch = lambda: announced.append("decision")
-        (record,) = await mesh.publish(0)
-        await mesh.decide(BanKey(peer_id(7)))
-        delta_hash = record.body.delta_hash
-        with pytest.raises(asyncio.CancelledError):
-            if kind == "record":
-                await node.admission.insert([record], {delta_hash: source.ledger.store.blobs.get(delta_hash)})
-            else:
-                await node.admission.admit_decisions([source.ledger.roster.signed[0].wire])
-        assert announced == [kind]
-
-    run_in_mesh("gossip", scenario)
+    source = await mesh.join(0)
+    node = await mesh.join(1, is_connected=False, offload=offload)
+    announced = []
+    node.gossip.announce = lambda records: announced.append("record")
+    node.gossip.announce_switch = lambda: announced.append("decision")
+    (record,) = await mesh.publish(0)
+    await mesh.decide(BanKey(peer_id(7)))
+    delta_hash = record.body.delta_hash
+    with pytest.raises(asyncio.CancelledError):
+        if kind == "record":
+            await node.admission.insert([record], {delta_hash: source.ledger.store.blobs.get(delta_hash)})
+        else:
+            await node.admission.admit_decisions([source.ledger.roster.signed[0].wire])
+    assert announced == [kind]
 
 
-def test_deltas_of_a_canceled_admission_do_not_block_later_downloads(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_deltas_of_a_canceled_admission_do_not_block_later_downloads(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(admission, "MAX_DOWNLOADED_BYTES", 1)
-
-    async def scenario(mesh: Mesh) -> None:
-        source = await mesh.join(0)
-        node = await mesh.join(1, is_connected=False)
-        (record,) = await mesh.publish(0)
-        delta_hash = record.body.delta_hash
-        node.ledger.store.blobs.put_verified(delta_hash, source.ledger.store.blobs.get(delta_hash))
-        async with node.admission._changed:  # As during a long merge.
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(node.admission.admit([record.wire], source.transport.address), 1.0)
-        await mesh.connect(1)
-        await mesh.settle(1)
-
-    run_in_mesh("gossip", scenario)
+    source = await mesh.join(0)
+    node = await mesh.join(1, is_connected=False)
+    (record,) = await mesh.publish(0)
+    delta_hash = record.body.delta_hash
+    node.ledger.store.blobs.put_verified(delta_hash, source.ledger.store.blobs.get(delta_hash))
+    async with node.admission._changed:  # As during a long merge.
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(node.admission.admit([record.wire], source.transport.address), 1.0)
+    await mesh.connect(1)
+    await mesh.settle(1)

@@ -51,9 +51,8 @@ def count_workers(run: ToyRun, guests: Sequence[int], **options: Any) -> int:
 
 @pytest.mark.parametrize(("num_guests", "num_sealers", "expected"), [(1, 1, 0.45), (5, 2, 0.225), (40, 8, 0.15)])
 def test_a_pool_has_a_fixed_size_and_takes_one_gradient_whatever_the_batch(
-    num_guests: int, num_sealers: int, expected: float
+    run: ToyRun, num_guests: int, num_sealers: int, expected: float
 ) -> None:
-    run = ToyRun()
     for _ in range(3):
         closed = run.close(run.submit_all(range(num_guests)), num_sealers=num_sealers)
         assert count_used(closed.rejections) == num_guests
@@ -63,8 +62,7 @@ def test_a_pool_has_a_fixed_size_and_takes_one_gradient_whatever_the_batch(
     assert run.calls == {"gradient": 3, "losses": 3}
 
 
-def test_neither_tokens_nor_the_signed_weight_give_an_update_weight() -> None:
-    run = ToyRun()
+def test_neither_tokens_nor_the_signed_weight_give_an_update_weight(run: ToyRun) -> None:
     batch = [run.submit(0, weight=1), run.submit(1, num_tokens=10**9), run.submit(2, num_tokens=1)]
     assert find_factors(run, batch) == pytest.approx([1 / 3] * 3, rel=1e-3)
 
@@ -79,8 +77,7 @@ def test_a_guest_with_a_slow_uplink_counts(stride: int) -> None:
 
 
 @pytest.mark.parametrize(("max_tokens", "num_used"), [(-5, 0), (0, 0), (1, 1), (2 * ROUND_TOKENS, 2), (10**6, 4)])
-def test_the_update_that_reaches_the_budget_is_the_last(max_tokens: int, num_used: int) -> None:
-    run = ToyRun()
+def test_the_update_that_reaches_the_budget_is_the_last(run: ToyRun, max_tokens: int, num_used: int) -> None:
     run.establish([3])
     closed = run.close(run.submit_all(range(4)), max_tokens=max_tokens)
     assert sum(entry.num_tokens for entry in closed.entries) == num_used * ROUND_TOKENS
@@ -104,8 +101,7 @@ def test_matrices_take_shorter_steps_if_two_thirds_of_the_peers_get_their_pools_
     np.testing.assert_allclose(late[GAINS.stop :], share * prompt[GAINS.stop :], atol=1e-6)
 
 
-def test_an_update_beyond_the_budget_is_not_in_the_step() -> None:
-    run = ToyRun()
+def test_an_update_beyond_the_budget_is_not_in_the_step(run: ToyRun) -> None:
     assert find_factors(run, run.submit_all(range(2)), max_tokens=1) == pytest.approx([1, 0], abs=1e-4)
 
 
@@ -113,62 +109,53 @@ def test_an_update_beyond_the_budget_is_not_in_the_step() -> None:
 
 
 @pytest.mark.parametrize("num_idle_rounds", [0, 3])
-def test_the_first_pool_assumes_that_each_sealer_has_as_many_guests(num_idle_rounds: int) -> None:
-    run = ToyRun()
+def test_the_first_pool_assumes_that_each_sealer_has_as_many_guests(run: ToyRun, num_idle_rounds: int) -> None:
     for _ in range(num_idle_rounds):
         run.sealer.skip_round()
     assert [count_workers(run, range(4), num_sealers=3) for _ in range(2)] == [12, 4]
 
 
-def test_members_and_the_guests_of_other_sealers_count_until_they_have_missed_two_rounds() -> None:
-    run = ToyRun()
+def test_members_and_the_guests_of_other_sealers_count_until_they_have_missed_two_rounds(run: ToyRun) -> None:
     run.close(run.submit_all(range(10, 15)), run.make_sealer())
     run.sealer.observe(run.pools[-1], is_own=False)
     assert count_workers(run, range(2), num_members=3) == 2 + 5 + 3
     assert [count_workers(run, range(2), num_members=1) for _ in range(2)] == [2 + 5 + 3, 2 + 1]
 
 
-def test_a_sealer_without_guests_forgets_workers_too() -> None:
-    run = ToyRun()
+def test_a_sealer_without_guests_forgets_workers_too(run: ToyRun) -> None:
     run.close(run.submit_all(range(2)), num_members=5)
     run.sealer.skip_round()
     assert count_workers(run, range(2)) == 2
 
 
-def test_a_guest_that_has_left_this_sealer_stops_counting_at_once() -> None:
-    run = ToyRun()
+def test_a_guest_that_has_left_this_sealer_stops_counting_at_once(run: ToyRun) -> None:
     assert [count_workers(run, range(num_guests)) for num_guests in (6, 2)] == [6, 2]
 
 
-def test_rejected_keys_do_not_dilute_the_others() -> None:
-    run = ToyRun()
+def test_rejected_keys_do_not_dilute_the_others(run: ToyRun) -> None:
     run.establish(range(2))
     batch = run.submit_all(range(2)) + [run.submit(guest, -run.train()) for guest in range(2, 6)]
     assert find_factors(run, batch) == pytest.approx([1 / 2] * 2 + [0] * 4, abs=1e-4)
 
 
-def test_a_guest_that_has_changed_its_sealer_counts_once() -> None:
-    run = ToyRun()
+def test_a_guest_that_has_changed_its_sealer_counts_once(run: ToyRun) -> None:
     run.close(run.submit_all(range(3)))
     run.sealer = run.make_sealer()
     assert count_workers(run, range(2)) == 3
 
 
-def test_tiny_updates_do_not_dilute_the_others() -> None:
-    run = ToyRun()
+def test_tiny_updates_do_not_dilute_the_others(run: ToyRun) -> None:
     batch = run.submit_all(range(4)) + run.submit_all(range(4, 8), size=0.001)
     assert find_factors(run, batch)[:4] == pytest.approx([1 / 4] * 4, rel=0.01)
 
 
-def test_a_guest_of_another_sealer_counts_with_its_clipped_size() -> None:
-    run = ToyRun()
+def test_a_guest_of_another_sealer_counts_with_its_clipped_size(run: ToyRun) -> None:
     run.close(run.submit_all(range(10, 15)) + run.submit_all([15], size=64))
     run.sealer = run.make_sealer()
     assert count_workers(run, range(2)) == 8
 
 
-def test_a_demoted_guest_of_another_sealer_does_not_count() -> None:
-    run = ToyRun()
+def test_a_demoted_guest_of_another_sealer_does_not_count(run: ToyRun) -> None:
     run.establish([10, 11])
     for _ in range(2):
         run.close(run.submit_all([10]) + run.submit_all([11], signal=-1))
@@ -225,16 +212,14 @@ def test_any_valid_updates_give_a_pool_that_can_be_signed(
             sign_pool(closed)
 
 
-def test_the_largest_claims_can_be_signed_at_the_learning_rate_zero() -> None:
-    run = ToyRun()
+def test_the_largest_claims_can_be_signed_at_the_learning_rate_zero(run: ToyRun) -> None:
     closed = run.close(run.submit_all([2, 1, 0], size=1000, num_tokens=MAX_TOKENS, name="€" * 20), progress=1.0)
     sign_pool(closed)
     assert closed.entries[0].name == "€" * 10
 
 
-def test_demotions_that_do_not_fit_into_a_pool_follow_in_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demotions_that_do_not_fit_into_a_pool_follow_in_the_next(run: ToyRun, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("spikemesh.swarm.pooling.batch.MAX_POOL_ENTRIES", 4)
-    run = ToyRun()
     run.establish(range(3))
     for _ in range(4):
         run.close(run.submit_all(range(3), signal=-1))

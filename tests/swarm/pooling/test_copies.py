@@ -33,8 +33,9 @@ def perturb(values: Floats) -> Floats:
 
 @pytest.mark.parametrize("disguise", [np.copy, lambda values: 3 * values, perturb])
 @pytest.mark.parametrize("source", ["same batch", "earlier batch"])
-def test_a_copy_is_not_used_and_earns_no_reputation(source: str, disguise: Callable[[Floats], Floats]) -> None:
-    run = ToyRun()
+def test_a_copy_is_not_used_and_earns_no_reputation(
+    run: ToyRun, source: str, disguise: Callable[[Floats], Floats]
+) -> None:
     originals = run.submit_all(range(4))
     values = get_values(originals[0])
     if source == "earlier batch":
@@ -45,14 +46,12 @@ def test_a_copy_is_not_used_and_earns_no_reputation(source: str, disguise: Calla
     assert make_key(9) not in run.sealer.guests
 
 
-def test_a_part_of_an_update_is_a_copy() -> None:
-    run = ToyRun()
+def test_a_part_of_an_update_is_a_copy(run: ToyRun) -> None:
     original = run.submit(0)
     assert run.close([original, run.submit(1, get_values(original), stride=4)]).rejections == (None, Rejection.COPY)
 
 
-def test_an_established_author_wins_against_faster_copiers() -> None:
-    run = ToyRun()
+def test_an_established_author_wins_against_faster_copiers(run: ToyRun) -> None:
     run.establish([0])
     run.close(run.submit_all(range(3)))
     original = run.submit(0)
@@ -60,8 +59,7 @@ def test_an_established_author_wins_against_faster_copiers() -> None:
     assert closed.rejections == (Rejection.COPY, Rejection.COPY, None)
 
 
-def test_an_author_keeps_its_reputation_if_a_copier_is_always_a_batch_ahead() -> None:
-    run = ToyRun()
+def test_an_author_keeps_its_reputation_if_a_copier_is_always_a_batch_ahead(run: ToyRun) -> None:
     run.establish([0])
     before = run.get(0)
     for _ in range(8):
@@ -71,25 +69,22 @@ def test_an_author_keeps_its_reputation_if_a_copier_is_always_a_batch_ahead() ->
     assert run.get(0) == before
 
 
-def test_a_flood_does_not_make_a_sealer_forget_used_updates(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_flood_does_not_make_a_sealer_forget_used_updates(run: ToyRun, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "NUM_REMEMBERED", 8)
-    run = ToyRun()
     original = run.submit(0)
     run.close([original])
     run.close(run.submit_all(range(100, 130), signal=0))
     assert run.close([run.submit(1, get_values(original))]).rejections == (Rejection.COPY,)
 
 
-def test_old_updates_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_updates_are_forgotten(run: ToyRun, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "NUM_REMEMBERED", 2)
-    run = ToyRun()
     batch = run.submit_all(range(3))
     run.close(batch)
     assert run.close(batch).rejections == (None, Rejection.COPY, Rejection.COPY)
 
 
-def test_keys_that_send_only_copies_are_no_peers() -> None:
-    run = ToyRun()
+def test_keys_that_send_only_copies_are_no_peers(run: ToyRun) -> None:
     run.establish([0])
     replayed = run.submit(0)
     run.close([replayed])
@@ -102,16 +97,14 @@ def disguise_with_noise(run: ToyRun, values: Floats, guests: Iterable[int]) -> l
 
 
 @pytest.mark.parametrize("num_established", [0, 16])
-def test_keys_that_disguise_one_source_share_their_weight(num_established: int) -> None:
-    run = ToyRun()
+def test_keys_that_disguise_one_source_share_their_weight(run: ToyRun, num_established: int) -> None:
     run.establish(range(num_established))
     sizes = get_sizes(run.close(run.submit_all(range(8)) + disguise_with_noise(run, run.train(), range(8, 16))))
     assert len(sizes) == 16 and sizes[:8] == [1] * 8 and sum(sizes[8:]) < 1
 
 
 @pytest.mark.parametrize("num_repeating", [1, 3])
-def test_keys_that_keep_repeating_themselves_lose_weight(num_repeating: int) -> None:
-    run = ToyRun()
+def test_keys_that_keep_repeating_themselves_lose_weight(run: ToyRun, num_repeating: int) -> None:
     sources = [run.train() for _ in range(num_repeating)]
     for index in range(14):
         batch = [disguise_with_noise(run, source, [guest])[0] for guest, source in enumerate(sources)]
@@ -122,21 +115,20 @@ def test_keys_that_keep_repeating_themselves_lose_weight(num_repeating: int) -> 
     assert sizes[num_repeating:] == [1] * (3 - num_repeating)
 
 
-def test_new_keys_cannot_shrink_an_established_key_by_imitating_it() -> None:
-    run = ToyRun()
+def test_new_keys_cannot_shrink_an_established_key_by_imitating_it(run: ToyRun) -> None:
     run.establish(range(8))
     batch = run.submit_all(range(8))
     assert get_sizes(run.close(batch + disguise_with_noise(run, get_values(batch[0]), range(8, 16))))[0] == 1
 
 
 @pytest.mark.parametrize(("num_guests", "signal"), [(100, 0.28), (8, 1.0)])
-def test_honest_updates_keep_their_weight_even_if_they_are_many_or_all_alike(num_guests: int, signal: float) -> None:
-    run = ToyRun()
+def test_honest_updates_keep_their_weight_even_if_they_are_many_or_all_alike(
+    run: ToyRun, num_guests: int, signal: float
+) -> None:
     assert get_sizes(run.close(run.submit_all(range(num_guests), signal=signal))) == [1] * num_guests
 
 
-def test_a_guest_that_changes_its_sealer_loses_nothing() -> None:
-    run = ToyRun()
+def test_a_guest_that_changes_its_sealer_loses_nothing(run: ToyRun) -> None:
     run.establish([0])
     for sealer in [run.make_sealer(), run.sealer] * 2:
         sealer.observe(run.pools[-1], is_own=False)

@@ -18,12 +18,11 @@ from spikemesh.swarm.roles.applicant import MAX_UNANSWERED, Applicant
 from spikemesh.swarm.roles.guest_places import GRACE_ROUNDS, MAX_APPLICANTS, GuestPlaces
 from spikemesh.swarm.roles.submitter import MIN_TRANSFER_PATIENCE_S
 from spikemesh.swarm.sync.service import DeferredHandler
-from testbed.simulator import run_in_virtual_time
 from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import peer_id
 from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
 from testbed.simulator.memory_transport import MemoryTransport
-from tests.swarm.hostile.test_followers import rewrite_replies
+from tests.swarm.hostile.attacks import rewrite_replies
 
 TRAFFIC = SealerTraffic(num_coordinates=88_000_000, num_sealers=1, round_s=300)
 ENTRY_ROUNDS = 22
@@ -113,56 +112,50 @@ def test_the_assumed_link_follows_the_options_and_always_has_some_places() -> No
         NodeConfig().with_options({"link": "100"})
 
 
-def test_newcomer_waits_through_a_restart_of_a_full_sealer_and_finds_a_later_one() -> None:
-    async def scenario() -> None:
-        async with Cluster(None, genesis=PUBLIC_GENESIS) as cluster:
-            model = QuadraticModel()
-            options = {"pooling": model.pooling, "link": Link(1e-6, 1e-6)}
-            sealer = await cluster.start(0, **options)
-            nodes = [await cluster.start(10 + index, sealer, invite=None) for index in range(MIN_PLACES)]
-            await asyncio.gather(*(SimulatedGuest(node, model).train(3) for node in nodes))
-            await asyncio.sleep(5)
-            transport = MemoryTransport(cluster.network, id=peer_id(99))
-            await transport.start(DeferredHandler())
-            applicant = Applicant(transport, PUBLIC_GENESIS, [sealer.transport.address])
-            assert not await applicant.ask()
+@pytest.mark.genesis(PUBLIC_GENESIS)
+async def test_newcomer_waits_through_a_restart_of_a_full_sealer_and_finds_a_later_one(cluster: Cluster) -> None:
+    model = QuadraticModel()
+    options = {"pooling": model.pooling, "link": Link(1e-6, 1e-6)}
+    sealer = await cluster.start(0, **options)
+    nodes = [await cluster.start(10 + index, sealer, invite=None) for index in range(MIN_PLACES)]
+    await asyncio.gather(*(SimulatedGuest(node, model).train(3) for node in nodes))
+    await asyncio.sleep(5)
+    transport = MemoryTransport(cluster.network, id=peer_id(99))
+    await transport.start(DeferredHandler())
+    applicant = Applicant(transport, PUBLIC_GENESIS, [sealer.transport.address])
+    assert not await applicant.ask()
 
-            await cluster.stop(0)
-            for _ in range(MAX_UNANSWERED):
-                with pytest.raises(PeerUnreachable):
-                    await applicant.ask()
-            sealer = await cluster.start(0, **options)
-            await asyncio.sleep(1)
-            assert not await applicant.ask()
+    await cluster.stop(0)
+    for _ in range(MAX_UNANSWERED):
+        with pytest.raises(PeerUnreachable):
+            await applicant.ask()
+    sealer = await cluster.start(0, **options)
+    await asyncio.sleep(1)
+    assert not await applicant.ask()
 
-            second = await cluster.start(1, sealer, **options)
-            await sealer.admin.apply(AddSealer(second.id))
-            await asyncio.sleep(5)
-            assert await applicant.ask() or await applicant.ask()
-            await transport.close()
-
-    run_in_virtual_time(scenario())
+    second = await cluster.start(1, sealer, **options)
+    await sealer.admin.apply(AddSealer(second.id))
+    await asyncio.sleep(5)
+    assert await applicant.ask() or await applicant.ask()
+    await transport.close()
 
 
-def test_guest_that_lacks_pools_pauses_until_they_arrive() -> None:
-    async def scenario() -> None:
-        is_congested = True
+@pytest.mark.genesis(PUBLIC_GENESIS)
+async def test_guest_that_lacks_pools_pauses_until_they_arrive(cluster: Cluster) -> None:
+    is_congested = True
 
-        def refuse(request: Message, reply: Message) -> Message:
-            return Refusal(reason="busy", text="") if is_congested and isinstance(request, GetBlob) else reply
+    def refuse(request: Message, reply: Message) -> Message:
+        return Refusal(reason="busy", text="") if is_congested and isinstance(request, GetBlob) else reply
 
-        async with Cluster(None, genesis=PUBLIC_GENESIS) as cluster:
-            model = QuadraticModel()
-            sealer = await cluster.start(0, pooling=model.pooling, prepare=rewrite_replies(refuse))
-            guest = SimulatedGuest(await cluster.start(1, sealer, invite=None), model)
-            training = asyncio.ensure_future(guest.train())
-            await asyncio.sleep(MIN_TRANSFER_PATIENCE_S + 5)
-            assert guest.node.submitter.obstacle == "behind"
-            num_pools = len(sealer.ledger.records)
-            await asyncio.sleep(10)
-            assert len(sealer.ledger.records) == num_pools
-            is_congested = False
-            await cluster.wait_until(lambda: guest.num_used > num_pools, timeout_s=60)
-            training.cancel()
-
-    run_in_virtual_time(scenario())
+    model = QuadraticModel()
+    sealer = await cluster.start(0, pooling=model.pooling, prepare=rewrite_replies(refuse))
+    guest = SimulatedGuest(await cluster.start(1, sealer, invite=None), model)
+    training = asyncio.ensure_future(guest.train())
+    await asyncio.sleep(MIN_TRANSFER_PATIENCE_S + 5)
+    assert guest.node.submitter.obstacle == "behind"
+    num_pools = len(sealer.ledger.records)
+    await asyncio.sleep(10)
+    assert len(sealer.ledger.records) == num_pools
+    is_congested = False
+    await cluster.wait_until(lambda: guest.num_used > num_pools, timeout_s=60)
+    training.cancel()

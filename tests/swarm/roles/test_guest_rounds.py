@@ -26,7 +26,7 @@ from testbed.simulator import VirtualClock
 from testbed.simulator.cluster import ROUND_TOKENS, STEP_TOKENS, USER_PAUSE, NumpyTrainer, make_virtual_volunteer
 from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel
 from tests.swarm.node.mesh import Mesh
-from tests.swarm.roles.test_pooler import GUEST, add_second_sealer, find_codes, list_pools, run_public
+from tests.swarm.roles.test_pooler import GUEST, add_second_sealer, find_codes, list_pools
 
 ROUND_S = 16.0
 
@@ -35,6 +35,9 @@ def make_genesis(max_steps: int = 1000) -> Genesis:
     """Return a run in which a guest's update may hold this many steps."""
     budget_tokens = MIN_UPDATES_PER_BUDGET * max_steps * STEP_TOKENS
     return replace(PUBLIC_GENESIS, round_s=ROUND_S, budget_tokens=budget_tokens, round_tokens=ROUND_TOKENS)
+
+
+pytestmark = pytest.mark.genesis(make_genesis())
 
 
 class ToyTrainer(NumpyTrainer):
@@ -104,198 +107,184 @@ class JumpingClock(VirtualClock):
 
 
 @pytest.mark.parametrize("has_wrong_clocks", [False, True])
-def test_each_pool_has_one_update_of_every_guest_with_all_its_steps(tmp_path: Path, has_wrong_clocks: bool) -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        async def join(number: int, **options: object) -> Node:
-            return await mesh.join(number, clock=JumpingClock(number) if has_wrong_clocks else None, **options)
+async def test_each_pool_has_one_update_of_every_guest_with_all_its_steps(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path, has_wrong_clocks: bool
+) -> None:
+    async def join(number: int, **options: object) -> Node:
+        return await mesh.join(number, clock=JumpingClock(number) if has_wrong_clocks else None, **options)
 
-        sealer = await join(0, pooling=model.pooling)
-        steps_s = {10: 0.8, 11: 1.5, 12: 3.0}
-        guests = [Guest(await join(n, invite=None), n, model, tmp_path, step_s) for n, step_s in steps_s.items()]
-        await mesh.clock.sleep(10 * ROUND_S + 1)
+    sealer = await join(0, pooling=model.pooling)
+    steps_s = {10: 0.8, 11: 1.5, 12: 3.0}
+    guests = [Guest(await join(n, invite=None), n, model, tmp_path, step_s) for n, step_s in steps_s.items()]
+    await mesh.clock.sleep(10 * ROUND_S + 1)
 
-        assert [len(pool.counts) for pool in list_pools(sealer)] == [len(guests)] * 10
-        for guest, step_s in zip(guests, steps_s.values(), strict=True):
-            assert guest.trainer.step >= 10 * ROUND_S / step_s - 1 and guest.num_lost_steps == 0
-            assert len(guest.trainer.rebased_on) >= 10, "each pool is taken in at once"
-            # An update is handed over a little before its pool, and the guest takes that in after a whole step.
-            max_delay = MIN_LEAD_SHARE + 3 * step_s / ROUND_S
-            assert MIN_LEAD_SHARE <= guest.node.ledger.outbox.newest.body.delay <= max_delay
-        tokens_per_s = sum(STEP_TOKENS / step_s for step_s in steps_s.values())
-        remaining_tokens = sealer.ledger.records.budget_tokens - sealer.ledger.records.num_tokens
-        assert guests[0].worker.statistics().eta_s == pytest.approx(remaining_tokens / tokens_per_s, rel=0.2)
-
-    run_public(scenario, make_genesis())
+    assert [len(pool.counts) for pool in list_pools(sealer)] == [len(guests)] * 10
+    for guest, step_s in zip(guests, steps_s.values(), strict=True):
+        assert guest.trainer.step >= 10 * ROUND_S / step_s - 1 and guest.num_lost_steps == 0
+        assert len(guest.trainer.rebased_on) >= 10, "each pool is taken in at once"
+        # An update is handed over a little before its pool, and the guest takes that in after a whole step.
+        max_delay = MIN_LEAD_SHARE + 3 * step_s / ROUND_S
+        assert MIN_LEAD_SHARE <= guest.node.ledger.outbox.newest.body.delay <= max_delay
+    tokens_per_s = sum(STEP_TOKENS / step_s for step_s in steps_s.values())
+    remaining_tokens = sealer.ledger.records.budget_tokens - sealer.ledger.records.num_tokens
+    assert guests[0].worker.statistics().eta_s == pytest.approx(remaining_tokens / tokens_per_s, rel=0.2)
 
 
-def test_slow_paused_and_absent_guests_never_delay_a_pool(tmp_path: Path) -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        sealer = await mesh.join(0, pooling=model.pooling)
-        fast = await start_guest(mesh, model, tmp_path, 10, step_s=4.0)
-        slow = await start_guest(mesh, model, tmp_path, 11, step_s=1.3 * ROUND_S)
-        paused = await start_guest(mesh, model, tmp_path, 12, step_s=4.0)
-        absent = await start_guest(mesh, model, tmp_path, 13)
-        await mesh.clock.sleep(ROUND_S / 3)
-        paused.pause = USER_PAUSE
-        await absent.stop()
-        await mesh.stop(13)
-        await mesh.clock.sleep(8 * ROUND_S)
+async def test_slow_paused_and_absent_guests_never_delay_a_pool(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path
+) -> None:
+    sealer = await mesh.join(0, pooling=model.pooling)
+    fast = await start_guest(mesh, model, tmp_path, 10, step_s=4.0)
+    slow = await start_guest(mesh, model, tmp_path, 11, step_s=1.3 * ROUND_S)
+    paused = await start_guest(mesh, model, tmp_path, 12, step_s=4.0)
+    absent = await start_guest(mesh, model, tmp_path, 13)
+    await mesh.clock.sleep(ROUND_S / 3)
+    paused.pause = USER_PAUSE
+    await absent.stop()
+    await mesh.stop(13)
+    await mesh.clock.sleep(8 * ROUND_S)
 
-        pools = list_pools(sealer)
-        assert [pool.time_s for pool in pools] == [ROUND_S * number for number in range(1, 9)]
-        assert all(fast.node.id in pool.counts for pool in pools)
-        assert slow.num_credited_steps >= 4 and paused.num_credited_steps == 0
-        assert paused.node.id not in sealer.pooler.place_holders
-        paused.pause = None
-        await paused.wait_for_credit(mesh)
-        assert paused.num_lost_steps == 0
-
-    run_public(scenario, make_genesis())
+    pools = list_pools(sealer)
+    assert [pool.time_s for pool in pools] == [ROUND_S * number for number in range(1, 9)]
+    assert all(fast.node.id in pool.counts for pool in pools)
+    assert slow.num_credited_steps >= 4 and paused.num_credited_steps == 0
+    assert paused.node.id not in sealer.pooler.place_holders
+    paused.pause = None
+    await paused.wait_for_credit(mesh)
+    assert paused.num_lost_steps == 0
 
 
 @pytest.mark.parametrize("phase", [0.05, 0.5, 0.78, 0.95])
-def test_killed_sealer_costs_at_most_two_rounds(tmp_path: Path, phase: float) -> None:
+async def test_killed_sealer_costs_at_most_two_rounds(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path, phase: float
+) -> None:
     """It dies just after a pool, in mid-round, between the last check-in and the delivery, or with the update."""
-
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        await mesh.join(0, pooling=model.pooling)
-        await mesh.clock.sleep(0.4 * ROUND_S)
-        second = await add_second_sealer(mesh, model)
-        guest = await start_guest(mesh, model, tmp_path)
-        await mesh.clock.sleep((4 + phase) * ROUND_S - mesh.clock.monotonic_s())
-        await mesh.stop(0)
-        for _ in range(3):
-            await guest.wait_for_credit(mesh, num_rounds=4)
-        assert list_pools(second)[-1].signer == second.id
-        assert guest.trainer.step >= mesh.clock.monotonic_s() - ROUND_S, "it has never waited"
-        assert guest.num_lost_steps <= 2 * ROUND_S + 1
-
-    run_public(scenario, make_genesis())
+    await mesh.join(0, pooling=model.pooling)
+    await mesh.clock.sleep(0.4 * ROUND_S)
+    second = await add_second_sealer(mesh, model)
+    guest = await start_guest(mesh, model, tmp_path)
+    await mesh.clock.sleep((4 + phase) * ROUND_S - mesh.clock.monotonic_s())
+    await mesh.stop(0)
+    for _ in range(3):
+        await guest.wait_for_credit(mesh, num_rounds=4)
+    assert list_pools(second)[-1].signer == second.id
+    assert guest.trainer.step >= mesh.clock.monotonic_s() - ROUND_S, "it has never waited"
+    assert guest.num_lost_steps <= 2 * ROUND_S + 1
 
 
-def test_guest_pauses_and_loses_no_work_while_the_only_sealer_is_away_for_ten_rounds(tmp_path: Path) -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        await mesh.join(0, pooling=model.pooling)
-        guest = await start_guest(mesh, model, tmp_path)
-        await mesh.clock.sleep(3.5 * ROUND_S)
-        await mesh.stop(0)
-        await mesh.clock.sleep(10 * ROUND_S)
-        assert guest.trainer.step <= (3.5 + 2.25) * ROUND_S
-        stats = replace(collect_statistics(guest.node), worker=guest.worker.statistics())
-        health = diagnose(stats, tmp_path, is_running=True, now_s=stats.time_s)
-        assert (health.code, health.fields) == (Code.PAUSED_FOR_SEALER, {"obstacle": "unreachable"})
-        assert [notice.text for notice in find_notices(stats)] == ["no peer is reachable"]
+async def test_guest_pauses_and_loses_no_work_while_the_only_sealer_is_away_for_ten_rounds(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path
+) -> None:
+    await mesh.join(0, pooling=model.pooling)
+    guest = await start_guest(mesh, model, tmp_path)
+    await mesh.clock.sleep(3.5 * ROUND_S)
+    await mesh.stop(0)
+    await mesh.clock.sleep(10 * ROUND_S)
+    assert guest.trainer.step <= (3.5 + 2.25) * ROUND_S
+    stats = replace(collect_statistics(guest.node), worker=guest.worker.statistics())
+    health = diagnose(stats, tmp_path, is_running=True, now_s=stats.time_s)
+    assert (health.code, health.fields) == (Code.PAUSED_FOR_SEALER, {"obstacle": "unreachable"})
+    assert [notice.text for notice in find_notices(stats)] == ["no peer is reachable"]
 
-        await mesh.join(0, pooling=model.pooling)
-        for _ in range(2):
-            await guest.wait_for_credit(mesh)
-        assert guest.num_lost_steps == 0
-        assert guest.worker.statistics().state == "training" and not find_codes(guest.node)
-
-    run_public(scenario, make_genesis())
-
-
-def test_guest_at_its_limit_waits_in_silence_and_follows_a_raised_budget(tmp_path: Path) -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        sealer = await mesh.join(0, pooling=model.pooling)
-        guest = await start_guest(mesh, model, tmp_path)
-        for _ in range(round(4.5 * ROUND_S)):
-            await mesh.clock.sleep(1)
-            assert guest.worker.statistics().state == "training"
-        assert [pool.num_tokens for pool in list_pools(sealer)] == [5 * STEP_TOKENS] * 4
-        await mesh.decide(Steer(Settings(budget_tokens=make_genesis(8).budget_tokens)))
+    await mesh.join(0, pooling=model.pooling)
+    for _ in range(2):
         await guest.wait_for_credit(mesh)
-        assert list_pools(sealer)[-1].num_tokens == 8 * STEP_TOKENS and guest.num_lost_steps == 0
-
-    run_public(scenario, make_genesis(5))
-
-
-def test_guest_without_a_place_pauses_until_it_has_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        await mesh.join(0, pooling=model.pooling)
-        with monkeypatch.context() as patch:
-            patch.setattr(guest_places, "MAX_NEW_KEYS", 0)
-            guest = await start_guest(mesh, model, tmp_path)
-            await mesh.clock.sleep(2.5 * ROUND_S)
-            assert guest.worker.statistics().pause_reason.fields == {"obstacle": "full"}
-            assert not guest.trainer.updates and guest.trainer.step <= 1
-        await guest.wait_for_credit(mesh)
-        assert guest.worker.statistics().pause_reason is None
-
-    run_public(scenario, make_genesis(5))
+    assert guest.num_lost_steps == 0
+    assert guest.worker.statistics().state == "training" and not find_codes(guest.node)
 
 
-@pytest.mark.parametrize("max_steps", [5, 1000], ids=["waiting", "training"])
-def test_stopped_guest_continues_its_unfinished_round(tmp_path: Path, max_steps: int) -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        await mesh.join(0, pooling=model.pooling)
+@pytest.mark.genesis(make_genesis(5))
+async def test_guest_at_its_limit_waits_in_silence_and_follows_a_raised_budget(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path
+) -> None:
+    sealer = await mesh.join(0, pooling=model.pooling)
+    guest = await start_guest(mesh, model, tmp_path)
+    for _ in range(round(4.5 * ROUND_S)):
+        await mesh.clock.sleep(1)
+        assert guest.worker.statistics().state == "training"
+    assert [pool.num_tokens for pool in list_pools(sealer)] == [5 * STEP_TOKENS] * 4
+    await mesh.decide(Steer(Settings(budget_tokens=make_genesis(8).budget_tokens)))
+    await guest.wait_for_credit(mesh)
+    assert list_pools(sealer)[-1].num_tokens == 8 * STEP_TOKENS and guest.num_lost_steps == 0
+
+
+@pytest.mark.genesis(make_genesis(5))
+async def test_guest_without_a_place_pauses_until_it_has_one(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await mesh.join(0, pooling=model.pooling)
+    with monkeypatch.context() as patch:
+        patch.setattr(guest_places, "MAX_NEW_KEYS", 0)
         guest = await start_guest(mesh, model, tmp_path)
         await mesh.clock.sleep(2.5 * ROUND_S)
-        await guest.stop()
-        await mesh.stop(GUEST)
-        resumed = await start_guest(mesh, model, tmp_path)
-        resumed.trainer.updates = guest.trainer.updates
-        await resumed.wait_for_credit(mesh)
-        assert resumed.num_credited_steps >= guest.trainer.step and resumed.num_lost_steps == 0
-        assert resumed.node.ledger.outbox.newest.body.seq == 3
-
-    run_public(scenario, make_genesis(max_steps))
+        assert guest.worker.statistics().pause_reason.fields == {"obstacle": "full"}
+        assert not guest.trainer.updates and guest.trainer.step <= 1
+    await guest.wait_for_credit(mesh)
+    assert guest.worker.statistics().pause_reason is None
 
 
-@pytest.mark.parametrize("max_steps", [5, 1000], ids=["waiting", "training"])
-def test_guest_starts_again_after_a_rollback(tmp_path: Path, max_steps: int) -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        sealer = await mesh.join(0, pooling=model.pooling)
-        guest = await start_guest(mesh, model, tmp_path)
-        await mesh.clock.sleep(3.5 * ROUND_S)
-        await mesh.decide(Rollback(next(iter(sealer.ledger.records)).id))
-        await mesh.wait_until(lambda: guest.trainer.num_resets == 1, timeout_s=3)
-        await guest.wait_for_credit(mesh)
-        assert guest.node.submitter.sent.num_unused == 0
-
-    run_public(scenario, make_genesis(max_steps))
-
-
-def test_guest_that_becomes_a_member_publishes_its_long_round(tmp_path: Path) -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        sealer = await mesh.join(0, pooling=model.pooling)
-        guest = await start_guest(mesh, model, tmp_path)
-        await mesh.clock.sleep(1.5 * ROUND_S)
-        assert guest.trainer.learner.round_tokens > ROUND_TOKENS
-        await mesh.decide(AddSealer(guest.node.id))
-        await mesh.clock.sleep(ROUND_S)
-        own = [record.body for record in sealer.ledger.records if record.body.signer == guest.node.id]
-        assert own[0].seq == 2 and len(own) > 3 and {update.num_tokens for update in own} == {ROUND_TOKENS}
-
-    run_public(scenario, make_genesis())
+@pytest.mark.parametrize("genesis", [make_genesis(5), make_genesis()], ids=["waiting", "training"])
+async def test_stopped_guest_continues_its_unfinished_round(mesh: Mesh, model: QuadraticModel, tmp_path: Path) -> None:
+    await mesh.join(0, pooling=model.pooling)
+    guest = await start_guest(mesh, model, tmp_path)
+    await mesh.clock.sleep(2.5 * ROUND_S)
+    await guest.stop()
+    await mesh.stop(GUEST)
+    resumed = await start_guest(mesh, model, tmp_path)
+    resumed.trainer.updates = guest.trainer.updates
+    await resumed.wait_for_credit(mesh)
+    assert resumed.num_credited_steps >= guest.trainer.step and resumed.num_lost_steps == 0
+    assert resumed.node.ledger.outbox.newest.body.seq == 3
 
 
-def test_fast_card_trains_on_while_it_publishes_and_is_ready_in_time(tmp_path: Path) -> None:
+@pytest.mark.parametrize("genesis", [make_genesis(5), make_genesis()], ids=["waiting", "training"])
+async def test_guest_starts_again_after_a_rollback(mesh: Mesh, model: QuadraticModel, tmp_path: Path) -> None:
+    sealer = await mesh.join(0, pooling=model.pooling)
+    guest = await start_guest(mesh, model, tmp_path)
+    await mesh.clock.sleep(3.5 * ROUND_S)
+    await mesh.decide(Rollback(next(iter(sealer.ledger.records)).id))
+    await mesh.wait_until(lambda: guest.trainer.num_resets == 1, timeout_s=3)
+    await guest.wait_for_credit(mesh)
+    assert guest.node.submitter.sent.num_unused == 0
+
+
+async def test_guest_that_becomes_a_member_publishes_its_long_round(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path
+) -> None:
+    sealer = await mesh.join(0, pooling=model.pooling)
+    guest = await start_guest(mesh, model, tmp_path)
+    await mesh.clock.sleep(1.5 * ROUND_S)
+    assert guest.trainer.learner.round_tokens > ROUND_TOKENS
+    await mesh.decide(AddSealer(guest.node.id))
+    await mesh.clock.sleep(ROUND_S)
+    own = [record.body for record in sealer.ledger.records if record.body.signer == guest.node.id]
+    assert own[0].seq == 2 and len(own) > 3 and {update.num_tokens for update in own} == {ROUND_TOKENS}
+
+
+async def test_fast_card_trains_on_while_it_publishes_and_is_ready_in_time(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path
+) -> None:
     """Publishing takes far more steps than a member's round has, and longer than the sealer's lead."""
     step_s = 0.1
     publishing_s = 0.9 * MAX_LAG * ROUND_S
+    sealer = await mesh.join(0, pooling=model.pooling)
+    node = await mesh.join(GUEST, invite=None)
+    trainer = ToyTrainer(GUEST, model)
+    add = node.submitter.add
 
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        sealer = await mesh.join(0, pooling=model.pooling)
-        node = await mesh.join(GUEST, invite=None)
-        trainer = ToyTrainer(GUEST, model)
-        add = node.submitter.add
+    async def add_slowly(*update: object) -> None:
+        await asyncio.sleep(publishing_s)
+        await add(*update)
 
-        async def add_slowly(*update: object) -> None:
-            await asyncio.sleep(publishing_s)
-            await add(*update)
+    async def run_loop(worker: Worker) -> None:
+        hook = StepHook(trainer.learner, worker, asyncio.ensure_future)
+        hook.start()
+        while mesh.clock.monotonic_s() < 6.1 * ROUND_S:
+            assert not (hook.is_publishing and hook.is_too_far_ahead)
+            worker.rounds.guest.start_step()
+            await asyncio.sleep(step_s)
+            hook.after_step(trainer.train_step(hook.progress))
 
-        async def run_loop(worker: Worker) -> None:
-            hook = StepHook(trainer.learner, worker, asyncio.ensure_future)
-            hook.start()
-            while mesh.clock.monotonic_s() < 6.1 * ROUND_S:
-                assert not (hook.is_publishing and hook.is_too_far_ahead)
-                worker.rounds.guest.start_step()
-                await asyncio.sleep(step_s)
-                hook.after_step(trainer.train_step(hook.progress))
-
-        node.submitter.add = add_slowly
-        await Worker(node=node, loop=run_loop, folder=tmp_path).run()
-        assert len(list_pools(sealer)) == 5, "only the first update is late, because its publishing was not timed yet"
-
-    run_public(scenario, make_genesis())
+    node.submitter.add = add_slowly
+    await Worker(node=node, loop=run_loop, folder=tmp_path).run()
+    assert len(list_pools(sealer)) == 5, "only the first update is late, because its publishing was not timed yet"

@@ -10,7 +10,7 @@ from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.roles.sealer import sign_draft
 from testbed.sealing import get_visible
 from testbed.simulator.fixtures import make_identity, make_update, peer_id
-from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.swarm.node.mesh import Mesh, each_backend
 
 ADMIN, SEALER, MEMBER, DEPARTED = range(4)
 NUM_LATER = 80
@@ -37,71 +37,60 @@ async def leave_the_admin_behind(mesh: Mesh) -> list[Record]:
 
 @each_backend
 @pytest.mark.parametrize("command", ["remove a sealer", "retract"])
-def test_late_reset_keeps_the_later_training(backend: str, command: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        known = await leave_the_admin_behind(mesh)
-        retracted = (known[0].id,) if command == "retract" else ()
-        await mesh.decide(Retract(retracted) if retracted else RemoveSealer(peer_id(DEPARTED)))
-        reset = mesh.nodes[ADMIN].ledger.manifest.body.reset
-        await mesh.connect(ADMIN)
-        await mesh.settle(len(known) - len(retracted) + NUM_LATER)
-        for node in mesh.nodes.values():
-            assert node.ledger.manifest.body.reset == reset
-            assert get_visible(node.ledger.records).keys().isdisjoint(retracted)
-            assert node.ledger.sum_check.wrong is None
-
-    run_in_mesh(backend, scenario)
+async def test_late_reset_keeps_the_later_training(mesh: Mesh, command: str) -> None:
+    known = await leave_the_admin_behind(mesh)
+    retracted = (known[0].id,) if command == "retract" else ()
+    await mesh.decide(Retract(retracted) if retracted else RemoveSealer(peer_id(DEPARTED)))
+    reset = mesh.nodes[ADMIN].ledger.manifest.body.reset
+    await mesh.connect(ADMIN)
+    await mesh.settle(len(known) - len(retracted) + NUM_LATER)
+    for node in mesh.nodes.values():
+        assert node.ledger.manifest.body.reset == reset
+        assert get_visible(node.ledger.records).keys().isdisjoint(retracted)
+        assert node.ledger.sum_check.wrong is None
 
 
-def test_late_reset_keeps_the_outcome_of_a_partition_that_the_admin_has_seen_only_half_of() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(ADMIN)
-        sealer = await mesh.join(SEALER, budget_bytes=0)
-        await mesh.join(MEMBER, is_connected=False)
-        for number in (SEALER, DEPARTED):
-            await mesh.decide(AddSealer(peer_id(number)))
-        await mesh.train(ADMIN, 4)
-        await mesh.wait_until(lambda: len(sealer.ledger.records) == 4, timeout_s=60.0)
-        await mesh.stop(ADMIN)
-        await mesh.train(MEMBER, 4)
-        await mesh.connect(MEMBER)
-        await mesh.settle(8)
-        for _ in range(NUM_LATER // 16):
-            await mesh.train(SEALER, 16)
-            await mesh.seal(SEALER)
-        await mesh.settle(8 + NUM_LATER)
-        digest = sealer.ledger.replica.digest
+async def test_late_reset_keeps_the_outcome_of_a_partition_that_the_admin_has_seen_only_half_of(mesh: Mesh) -> None:
+    await mesh.join(ADMIN)
+    sealer = await mesh.join(SEALER, budget_bytes=0)
+    await mesh.join(MEMBER, is_connected=False)
+    for number in (SEALER, DEPARTED):
+        await mesh.decide(AddSealer(peer_id(number)))
+    await mesh.train(ADMIN, 4)
+    await mesh.wait_until(lambda: len(sealer.ledger.records) == 4, timeout_s=60.0)
+    await mesh.stop(ADMIN)
+    await mesh.train(MEMBER, 4)
+    await mesh.connect(MEMBER)
+    await mesh.settle(8)
+    for _ in range(NUM_LATER // 16):
+        await mesh.train(SEALER, 16)
+        await mesh.seal(SEALER)
+    await mesh.settle(8 + NUM_LATER)
+    digest = sealer.ledger.replica.digest
 
-        await mesh.join(ADMIN, is_connected=False)
-        await mesh.decide(RemoveSealer(peer_id(DEPARTED)))
-        await mesh.connect(ADMIN)
-        await mesh.settle(8 + NUM_LATER)
-        assert sealer.ledger.replica.digest == digest
-
-    run_in_mesh("gossip", scenario)
+    await mesh.join(ADMIN, is_connected=False)
+    await mesh.decide(RemoveSealer(peer_id(DEPARTED)))
+    await mesh.connect(ADMIN)
+    await mesh.settle(8 + NUM_LATER)
+    assert sealer.ledger.replica.digest == digest
 
 
-def test_training_returns_with_a_sealer_that_was_offline_when_the_reset_arrived() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        known = await leave_the_admin_behind(mesh)
-        await mesh.stop(SEALER)
-        await mesh.decide(RemoveSealer(peer_id(DEPARTED)))
-        await mesh.connect(ADMIN)
-        await mesh.settle()
-        await mesh.join(SEALER, budget_bytes=0)
-        await mesh.settle(len(known) + NUM_LATER)
-
-    run_in_mesh("gossip", scenario)
+async def test_training_returns_with_a_sealer_that_was_offline_when_the_reset_arrived(mesh: Mesh) -> None:
+    known = await leave_the_admin_behind(mesh)
+    await mesh.stop(SEALER)
+    await mesh.decide(RemoveSealer(peer_id(DEPARTED)))
+    await mesh.connect(ADMIN)
+    await mesh.settle()
+    await mesh.join(SEALER, budget_bytes=0)
+    await mesh.settle(len(known) + NUM_LATER)
 
 
-def test_late_rollback_still_discards_the_later_training() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        known = await leave_the_admin_behind(mesh)
-        await mesh.decide(Rollback(known[2].id))
-        await mesh.connect(ADMIN)
-        await mesh.settle(2)
-
-    run_in_mesh("gossip", scenario)
+@each_backend
+async def test_late_rollback_still_discards_the_later_training(mesh: Mesh) -> None:
+    known = await leave_the_admin_behind(mesh)
+    await mesh.decide(Rollback(known[2].id))
+    await mesh.connect(ADMIN)
+    await mesh.settle(2)
 
 
 async def adopt_forgery(mesh: Mesh, *, can_check: bool) -> None:
@@ -113,13 +102,10 @@ async def adopt_forgery(mesh: Mesh, *, can_check: bool) -> None:
 
 
 @pytest.mark.parametrize("can_check", [True, False], ids=["wrong sum", "unchecked sum"])
-def test_forgery_of_the_removed_sealer_is_not_kept(can_check: bool) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await leave_the_admin_behind(mesh)
-        await mesh.stop(MEMBER)
-        await adopt_forgery(mesh, can_check=can_check)
-        await mesh.decide(RemoveSealer(peer_id(DEPARTED)))
-        await mesh.connect(ADMIN)
-        await mesh.settle()  # This also checks that the sum is right.
-
-    run_in_mesh("gossip", scenario)
+async def test_forgery_of_the_removed_sealer_is_not_kept(mesh: Mesh, can_check: bool) -> None:
+    await leave_the_admin_behind(mesh)
+    await mesh.stop(MEMBER)
+    await adopt_forgery(mesh, can_check=can_check)
+    await mesh.decide(RemoveSealer(peer_id(DEPARTED)))
+    await mesh.connect(ADMIN)
+    await mesh.settle()  # This also checks that the sum is right.

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from spikemesh.errors import DataError
 from spikemesh.notices import Code
 from spikemesh.swarm.codec.curve import sign_point
-from spikemesh.swarm.crdt import Settings
+from spikemesh.swarm.crdt import Genesis, Settings
 from spikemesh.swarm.crdt.curve import MAX_POINTS, CurvePoint, extend_curve, get_scored_tokens
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, Rollback, Steer
 from spikemesh.swarm.node import Node
@@ -31,7 +31,7 @@ from spikemesh.utils.progress import SILENT, Progress
 from testbed.hang import HANG_S
 from testbed.simulator import VirtualClock
 from testbed.simulator.fixtures import GENESIS, make_identity, peer_id
-from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.swarm.node.mesh import Mesh, each_backend
 
 BUDGET = 12
 """Each update has one token."""
@@ -46,8 +46,11 @@ def lack_text(weights: Vector, progress: Progress) -> float:
     raise DataError("there is no text")
 
 
-def run(scenario: Callable[[Mesh], Coroutine[Any, Any, None]], backend: str = "gossip", budget: int = BUDGET) -> None:
-    run_in_mesh(backend, scenario, genesis=replace(GENESIS, budget_tokens=budget, round_tokens=1))
+def make_genesis(budget: int) -> Genesis:
+    return replace(GENESIS, budget_tokens=budget, round_tokens=1)
+
+
+pytestmark = pytest.mark.genesis(make_genesis(BUDGET))
 
 
 async def train(mesh: Mesh, number: int, count: int, period_s: float = 3.0) -> list[bytes]:
@@ -97,68 +100,55 @@ def test_a_month_of_hourly_points_is_thinned_evenly() -> None:
 
 
 @each_backend
-def test_a_newcomer_gets_the_whole_curve_of_a_run_too_small_to_need_a_seal(backend: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        sealer = await mesh.join(0, score=score)
-        await train(mesh, 0, BUDGET)
-        await wait_for_last_point(mesh)
-        await mesh.leave(0)
-        await mesh.join(0, score=lack_text)  # The curve survives a restart, and needs no further scoring.
-        newcomer = await mesh.join(1, is_training=False)
-        await mesh.settle(BUDGET)
-        assert newcomer.ledger.records.curve == sealer.ledger.records.curve
-        assert list_tokens(newcomer) == [*range(1, BUDGET + 1)]
-        assert not mesh.find_events(0, Code.SCORING_FAILED)
-
-    run(scenario, backend)
+async def test_a_newcomer_gets_the_whole_curve_of_a_run_too_small_to_need_a_seal(mesh: Mesh) -> None:
+    sealer = await mesh.join(0, score=score)
+    await train(mesh, 0, BUDGET)
+    await wait_for_last_point(mesh)
+    await mesh.leave(0)
+    await mesh.join(0, score=lack_text)  # The curve survives a restart, and needs no further scoring.
+    newcomer = await mesh.join(1, is_training=False)
+    await mesh.settle(BUDGET)
+    assert newcomer.ledger.records.curve == sealer.ledger.records.curve
+    assert list_tokens(newcomer) == [*range(1, BUDGET + 1)]
+    assert not mesh.find_events(0, Code.SCORING_FAILED)
 
 
 @each_backend
-def test_the_last_point_is_published_although_everything_is_sealed(backend: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(0)
-        await mesh.join(1)
-        await mesh.publish(0, BUDGET)
-        await mesh.seal()
-        await mesh.settle(BUDGET)
-        await mesh.stop(0)
-        await mesh.join(0, score=score)
-        await wait_for_last_point(mesh)
-
-    run(scenario, backend)
+async def test_the_last_point_is_published_although_everything_is_sealed(mesh: Mesh) -> None:
+    await mesh.join(0)
+    await mesh.join(1)
+    await mesh.publish(0, BUDGET)
+    await mesh.seal()
+    await mesh.settle(BUDGET)
+    await mesh.stop(0)
+    await mesh.join(0, score=score)
+    await wait_for_last_point(mesh)
 
 
-def test_points_follow_the_budget_and_do_not_add_many_manifests() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        sealer = await mesh.join(0, score=score)
-        manifests = []
-        sealer.admission.switch_listeners.append(lambda _, new: manifests.append(new.manifest))
-        await train(mesh, 0, 3 * POINTS_PER_BUDGET, period_s=1.0)
-        await wait_for_last_point(mesh)
-        assert list_tokens(sealer) == [*range(3, 3 * POINTS_PER_BUDGET + 1, 3)]
-        assert len(manifests) <= 2 + 3 * POINTS_PER_BUDGET / MIN_INTERVAL_S
-
-    run(scenario, budget=3 * POINTS_PER_BUDGET)
+@pytest.mark.genesis(make_genesis(3 * POINTS_PER_BUDGET))
+async def test_points_follow_the_budget_and_do_not_add_many_manifests(mesh: Mesh) -> None:
+    sealer = await mesh.join(0, score=score)
+    manifests = []
+    sealer.admission.switch_listeners.append(lambda _, new: manifests.append(new.manifest))
+    await train(mesh, 0, 3 * POINTS_PER_BUDGET, period_s=1.0)
+    await wait_for_last_point(mesh)
+    assert list_tokens(sealer) == [*range(3, 3 * POINTS_PER_BUDGET + 1, 3)]
+    assert len(manifests) <= 2 + 3 * POINTS_PER_BUDGET / MIN_INTERVAL_S
 
 
-@pytest.mark.parametrize(("budget", "expected"), [(10**9, [2]), (None, [])])
-def test_a_slow_run_is_scored_by_the_clock_unless_it_has_no_budget(budget: int | None, expected: list[int]) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        sealer = await mesh.join(0, score=score)
-        await train(mesh, 0, 1, period_s=MAX_PERIOD_S)
-        await train(mesh, 0, 2, period_s=MIN_INTERVAL_S)
-        assert list_tokens(sealer) == expected
-
-    run_in_mesh("gossip", scenario, genesis=replace(GENESIS, budget_tokens=budget, round_tokens=budget and 1))
+@pytest.mark.parametrize(("genesis", "expected"), [(make_genesis(10**9), [2]), (GENESIS, [])])
+async def test_a_slow_run_is_scored_by_the_clock_unless_it_has_no_budget(mesh: Mesh, expected: list[int]) -> None:
+    sealer = await mesh.join(0, score=score)
+    await train(mesh, 0, 1, period_s=MAX_PERIOD_S)
+    await train(mesh, 0, 2, period_s=MIN_INTERVAL_S)
+    assert list_tokens(sealer) == expected
 
 
-def test_a_public_run_is_scored_after_its_first_update() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        sealer = await mesh.join(0, score=score)
-        await train(mesh, 0, 3, period_s=2 * MIN_INTERVAL_S)
-        assert list_tokens(sealer) == [1]
-
-    run_in_mesh("gossip", scenario, genesis=replace(GENESIS, budget_tokens=10**9, round_tokens=1, is_public=True))
+@pytest.mark.genesis(replace(GENESIS, budget_tokens=10**9, round_tokens=1, is_public=True))
+async def test_a_public_run_is_scored_after_its_first_update(mesh: Mesh) -> None:
+    sealer = await mesh.join(0, score=score)
+    await train(mesh, 0, 3, period_s=2 * MIN_INTERVAL_S)
+    assert list_tokens(sealer) == [1]
 
 
 def is_scoring(work: Callable[..., Any]) -> bool:
@@ -177,34 +167,29 @@ def make_slow_offload(duration_s: float, starts: list[float]) -> Callable[..., C
     return offload
 
 
-def test_slow_scoring_takes_a_small_share_of_the_time_and_holds_up_no_seal(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_scoring_takes_a_small_share_of_the_time_and_holds_up_no_seal(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cpu_times_s = itertools.count(step=20.0)
     monkeypatch.setattr(VirtualClock, "thread_time_s", lambda _: next(cpu_times_s))
-
-    async def scenario(mesh: Mesh) -> None:
-        starts = list[float]()
-        sealer = await mesh.join(0, score=score, offload=make_slow_offload(20.0, starts))
-        await train(mesh, 0, 1)
-        await mesh.seal()
-        assert starts and not list_tokens(sealer)
-        await train(mesh, 0, BUDGET - 2, period_s=50.0)
-        assert len(starts) == 3 and all(b - a >= 20.0 * (1 + REST_RATIO) for a, b in pairwise(starts))
-        await train(mesh, 0, 1)
-        await wait_for_last_point(mesh)
-
-    run(scenario)
+    starts = list[float]()
+    sealer = await mesh.join(0, score=score, offload=make_slow_offload(20.0, starts))
+    await train(mesh, 0, 1)
+    await mesh.seal()
+    assert starts and not list_tokens(sealer)
+    await train(mesh, 0, BUDGET - 2, period_s=50.0)
+    assert len(starts) == 3 and all(b - a >= 20.0 * (1 + REST_RATIO) for a, b in pairwise(starts))
+    await train(mesh, 0, 1)
+    await wait_for_last_point(mesh)
 
 
-def test_a_rollback_discards_the_point_that_is_being_scored() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        sealer = await mesh.join(0, score=score, offload=make_slow_offload(20.0, []))
-        (first,) = await train(mesh, 0, 1)
-        await mesh.decide(Rollback(first))
-        await train(mesh, 0, 1)
-        await wait_for_last_point(mesh)
-        assert list_tokens(sealer) == [1]
-
-    run(scenario)
+async def test_a_rollback_discards_the_point_that_is_being_scored(mesh: Mesh) -> None:
+    sealer = await mesh.join(0, score=score, offload=make_slow_offload(20.0, []))
+    (first,) = await train(mesh, 0, 1)
+    await mesh.decide(Rollback(first))
+    await train(mesh, 0, 1)
+    await wait_for_last_point(mesh)
+    assert list_tokens(sealer) == [1]
 
 
 def fail_in_torch(*_: object) -> float:
@@ -212,85 +197,73 @@ def fail_in_torch(*_: object) -> float:
 
 
 @pytest.mark.parametrize("failing", [None, lack_text, fail_in_torch, lambda *_: float("nan")])
-def test_the_second_sealer_scores_only_if_the_first_does_not(failing: Any) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        starts = list[float]()
-        first = await mesh.join(0, score=failing or score)
-        second = await mesh.join(1, score=score, offload=make_slow_offload(0.0, starts))
-        await mesh.decide(AddSealer(second.id))
-        await mesh.publish(0)
-        await mesh.seal()  # The sealer that has sealed last comes first.
-        await train(mesh, 0, BUDGET - 1, period_s=8.0)
-        await wait_for_last_point(mesh)
-        assert {point.signer for point in first.ledger.records.curve} == {second.id if failing else first.id}
-        assert bool(starts) == bool(failing) == len(mesh.find_events(0, Code.SCORING_FAILED))
-
-    run(scenario)
+async def test_the_second_sealer_scores_only_if_the_first_does_not(mesh: Mesh, failing: Any) -> None:
+    starts = list[float]()
+    first = await mesh.join(0, score=failing or score)
+    second = await mesh.join(1, score=score, offload=make_slow_offload(0.0, starts))
+    await mesh.decide(AddSealer(second.id))
+    await mesh.publish(0)
+    await mesh.seal()  # The sealer that has sealed last comes first.
+    await train(mesh, 0, BUDGET - 1, period_s=8.0)
+    await wait_for_last_point(mesh)
+    assert {point.signer for point in first.ledger.records.curve} == {second.id if failing else first.id}
+    assert bool(starts) == bool(failing) == len(mesh.find_events(0, Code.SCORING_FAILED))
 
 
-def test_a_point_returns_after_its_manifest_has_lost() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        first = await mesh.join(0, score=score)
-        second = await mesh.join(1)
-        await mesh.decide(AddSealer(second.id))
-        await mesh.settle()
-        mesh.split(1)
-        await train(mesh, 0, 2, period_s=60.0)
-        assert list_tokens(first) == [1, 2]
-        await mesh.publish(1, BUDGET)
-        await mesh.seal(1)
-        mesh.split()
-        await mesh.settle(BUDGET + 2)
-        await wait_for_last_point(mesh)
-        assert list_tokens(second)[:2] == [1, 2]
-
-    run(scenario)
+async def test_a_point_returns_after_its_manifest_has_lost(mesh: Mesh) -> None:
+    first = await mesh.join(0, score=score)
+    second = await mesh.join(1)
+    await mesh.decide(AddSealer(second.id))
+    await mesh.settle()
+    mesh.split(1)
+    await train(mesh, 0, 2, period_s=60.0)
+    assert list_tokens(first) == [1, 2]
+    await mesh.publish(1, BUDGET)
+    await mesh.seal(1)
+    mesh.split()
+    await mesh.settle(BUDGET + 2)
+    await wait_for_last_point(mesh)
+    assert list_tokens(second)[:2] == [1, 2]
 
 
 @each_backend
-def test_removing_updates_cuts_the_curve_for_good(backend: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(0, score=score)
-        member = await mesh.join(1)
-        ids = await train(mesh, 0, BUDGET)
-        await wait_for_last_point(mesh)
-        old = member.ledger.records.curve
+async def test_removing_updates_cuts_the_curve_for_good(mesh: Mesh) -> None:
+    await mesh.join(0, score=score)
+    member = await mesh.join(1)
+    ids = await train(mesh, 0, BUDGET)
+    await wait_for_last_point(mesh)
+    old = member.ledger.records.curve
 
-        # After a retraction, the finished run's last point must be about the new model, although the tokens fit.
-        await mesh.decide(Steer(Settings(budget_tokens=BUDGET - 1)))
-        await mesh.decide(Retract((ids[0],)))
-        await mesh.settle(BUDGET - 1)
-        await wait_for_last_point(mesh)
-        assert member.ledger.records.curve[:-1] == old[:-2]
+    # After a retraction, the finished run's last point must be about the new model, although the tokens fit.
+    await mesh.decide(Steer(Settings(budget_tokens=BUDGET - 1)))
+    await mesh.decide(Retract((ids[0],)))
+    await mesh.settle(BUDGET - 1)
+    await wait_for_last_point(mesh)
+    assert member.ledger.records.curve[:-1] == old[:-2]
 
-        await mesh.decide(Rollback(ids[5]))
-        await mesh.publish(0, BUDGET)
-        await mesh.settle(4 + BUDGET)
-        await wait_for_last_point(mesh)
-        assert [point for point in member.ledger.records.curve if point in old] == [*old[:3]]
-
-    run(scenario, backend)
+    await mesh.decide(Rollback(ids[5]))
+    await mesh.publish(0, BUDGET)
+    await mesh.settle(4 + BUDGET)
+    await wait_for_last_point(mesh)
+    assert [point for point in member.ledger.records.curve if point in old] == [*old[:3]]
 
 
-def test_a_dishonest_sealer_cannot_block_the_curve_and_its_points_go_with_it() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        honest = await mesh.join(0, score=score)
-        liar = await mesh.join(1)
-        await mesh.decide(AddSealer(liar.id))
-        await train(mesh, 0, 2, period_s=60.0)
-        await mesh.publish(1, BUDGET)
-        lie = sign_point(make_point(BUDGET + 2, signer=1), mesh.run_id, make_identity(1).private_key)
-        await liar.sealer.add_point(lie, liar.ledger.manifest.body.reset)
-        await mesh.seal(1)
-        await mesh.settle(BUDGET + 2)
-        await mesh.decide(RemoveSealer(liar.id))
-        await wait_for_last_point(mesh)
-        assert [point.signer for point in liar.ledger.manifest.body.curve] == [honest.id] * 3
-
-    run(scenario)
+async def test_a_dishonest_sealer_cannot_block_the_curve_and_its_points_go_with_it(mesh: Mesh) -> None:
+    honest = await mesh.join(0, score=score)
+    liar = await mesh.join(1)
+    await mesh.decide(AddSealer(liar.id))
+    await train(mesh, 0, 2, period_s=60.0)
+    await mesh.publish(1, BUDGET)
+    lie = sign_point(make_point(BUDGET + 2, signer=1), mesh.run_id, make_identity(1).private_key)
+    await liar.sealer.add_point(lie, liar.ledger.manifest.body.reset)
+    await mesh.seal(1)
+    await mesh.settle(BUDGET + 2)
+    await mesh.decide(RemoveSealer(liar.id))
+    await wait_for_last_point(mesh)
+    assert [point.signer for point in liar.ledger.manifest.body.curve] == [honest.id] * 3
 
 
-def test_stopping_the_node_ends_its_scoring() -> None:
+async def test_stopping_the_node_ends_its_scoring(mesh: Mesh) -> None:
     has_started = threading.Event()
     has_timed_out = threading.Event()
 
@@ -310,51 +283,42 @@ def test_stopping_the_node_ends_its_scoring() -> None:
             thread.submit(work, *args)
             await asyncio.Event().wait()
 
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(0, score=score_forever, offload=offload)
-        await train(mesh, 0, 1)
-        assert has_started.wait(HANG_S)
-        await mesh.stop(0)
-        assert not has_timed_out.is_set()
-
-    run(scenario)
+    await mesh.join(0, score=score_forever, offload=offload)
+    await train(mesh, 0, 1)
+    assert has_started.wait(HANG_S)
+    await mesh.stop(0)
+    assert not has_timed_out.is_set()
 
 
 @pytest.mark.parametrize("sealer", [0, 1])
-def test_last_point_is_about_the_side_that_wins_a_partition(sealer: int) -> None:
+@pytest.mark.genesis(make_genesis(40))
+async def test_last_point_is_about_the_side_that_wins_a_partition(mesh: Mesh, sealer: int) -> None:
     """Both sides spend the whole budget, so the losing model has just as many tokens as the winning one."""
-    budget = 40
-
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(0, score=score if sealer == 0 else None)
-        await mesh.join(1)
-        await mesh.decide(AddSealer(peer_id(1)))
-        await mesh.train(0)
-        await mesh.settle(1)
-        await mesh.leave(1)
-        await mesh.join(1, is_connected=False, score=score if sealer == 1 else None)
-        for number in (0, 1):
-            await mesh.train(number, budget - 1)
-        await mesh.train(1 - sealer, num_tokens=0)  # The side that does not score is larger, and wins.
-        await mesh.wait_until(lambda: budget in list_tokens(mesh.nodes[sealer]), timeout_s=300)
-        await mesh.connect(1)
-        await mesh.settle(2 * budget, timeout_s=300)
-        await wait_for_last_point(mesh)
-        assert mesh.nodes[0].ledger.records.num_tokens == budget
-
-    run(scenario, budget=budget)
+    budget = mesh.genesis.budget_tokens
+    await mesh.join(0, score=score if sealer == 0 else None)
+    await mesh.join(1)
+    await mesh.decide(AddSealer(peer_id(1)))
+    await mesh.train(0)
+    await mesh.settle(1)
+    await mesh.leave(1)
+    await mesh.join(1, is_connected=False, score=score if sealer == 1 else None)
+    for number in (0, 1):
+        await mesh.train(number, budget - 1)
+    await mesh.train(1 - sealer, num_tokens=0)  # The side that does not score is larger, and wins.
+    await mesh.wait_until(lambda: budget in list_tokens(mesh.nodes[sealer]), timeout_s=300)
+    await mesh.connect(1)
+    await mesh.settle(2 * budget, timeout_s=300)
+    await wait_for_last_point(mesh)
+    assert mesh.nodes[0].ledger.records.num_tokens == budget
 
 
-def test_a_ban_keeps_the_curve_because_it_keeps_the_model() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        sealer = await mesh.join(0, score=score)
-        await mesh.join(1)
-        await train(mesh, 1, BUDGET)
-        await wait_for_last_point(mesh)
-        before = list_tokens(sealer)
-        await mesh.decide(BanKey(peer_id(1)))
-        await train(mesh, 0, 1)
-        await wait_for_last_point(mesh)
-        assert list_tokens(sealer) == [*before, BUDGET + 1]
-
-    run(scenario)
+async def test_a_ban_keeps_the_curve_because_it_keeps_the_model(mesh: Mesh) -> None:
+    sealer = await mesh.join(0, score=score)
+    await mesh.join(1)
+    await train(mesh, 1, BUDGET)
+    await wait_for_last_point(mesh)
+    before = list_tokens(sealer)
+    await mesh.decide(BanKey(peer_id(1)))
+    await train(mesh, 0, 1)
+    await wait_for_last_point(mesh)
+    assert list_tokens(sealer) == [*before, BUDGET + 1]

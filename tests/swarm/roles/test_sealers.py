@@ -12,7 +12,7 @@ from spikemesh.swarm.ledger.pins import Review
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.sealer import MIN_INTERVAL_S, TURN_S
 from testbed.sealing import get_visible
-from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.swarm.node.mesh import Mesh, each_backend
 
 LARGE_TAIL = 30
 """Enough updates to make a sealer seal them."""
@@ -45,107 +45,91 @@ async def start_sealers(mesh: Mesh, count: int, **options: object) -> list[Node]
 
 @pytest.mark.long
 @each_backend
-def test_updates_from_the_sealers_absence_are_sealed_in_causal_order(backend: str) -> None:
+async def test_updates_from_the_sealers_absence_are_sealed_in_causal_order(mesh: Mesh) -> None:
     """Two members take turns, so each update builds on the previous one. The sealer gets them in any order."""
-
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(1)
-        await mesh.join(2)
-        ids = []
-        for turn in range(10):
-            ids += [record.id for record in await mesh.publish(1 + turn % 2, 10)]
-            await mesh.settle(len(ids))
-        sealer = await mesh.join(0)
-        assert [*sealer.ledger.records.tail] != ids
-        await mesh.wait_until(lambda: not sealer.ledger.records.tail, timeout_s=60)
-        assert [record.id for record in sealer.ledger.manifest.history] == ids
-        await mesh.decide(Rollback(ids[45]))
-        await mesh.settle(45)
-        assert [*get_visible(sealer.ledger.records)] == ids[:45]
-
-    run_in_mesh(backend, scenario)
+    await mesh.join(1)
+    await mesh.join(2)
+    ids = []
+    for turn in range(10):
+        ids += [record.id for record in await mesh.publish(1 + turn % 2, 10)]
+        await mesh.settle(len(ids))
+    sealer = await mesh.join(0)
+    assert [*sealer.ledger.records.tail] != ids
+    await mesh.wait_until(lambda: not sealer.ledger.records.tail, timeout_s=60)
+    assert [record.id for record in sealer.ledger.manifest.history] == ids
+    await mesh.decide(Rollback(ids[45]))
+    await mesh.settle(45)
+    assert [*get_visible(sealer.ledger.records)] == ids[:45]
 
 
-def test_automatic_manifests_are_rate_limited() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        manifests = watch_manifests([await mesh.join(0)])
-        await mesh.publish(0, 3)
-        await mesh.clock.sleep(10 * MIN_INTERVAL_S)
-        assert not manifests
-        for _ in range(10):
-            await mesh.publish(0, LARGE_TAIL)
-            await mesh.clock.sleep(MIN_INTERVAL_S / 4)
-        assert 2 <= len(manifests) <= 3
-
-    run_in_mesh("gossip", scenario)
+async def test_automatic_manifests_are_rate_limited(mesh: Mesh) -> None:
+    manifests = watch_manifests([await mesh.join(0)])
+    await mesh.publish(0, 3)
+    await mesh.clock.sleep(10 * MIN_INTERVAL_S)
+    assert not manifests
+    for _ in range(10):
+        await mesh.publish(0, LARGE_TAIL)
+        await mesh.clock.sleep(MIN_INTERVAL_S / 4)
+    assert 2 <= len(manifests) <= 3
 
 
-def test_admin_key_alone_makes_no_node_seal() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        node = await mesh.join(5, has_admin_key=True)
-        await mesh.publish(5, LARGE_TAIL)
-        await mesh.clock.sleep(5 * TURN_S)
-        assert node.role == "member"
-        assert len(node.ledger.records.tail) == LARGE_TAIL
-        await mesh.decide(AddSealer(node.id), 5)
-        await mesh.wait_until(lambda: not node.ledger.records.tail, timeout_s=2 * TURN_S)
-
-    run_in_mesh("gossip", scenario)
+async def test_admin_key_alone_makes_no_node_seal(mesh: Mesh) -> None:
+    node = await mesh.join(5, has_admin_key=True)
+    await mesh.publish(5, LARGE_TAIL)
+    await mesh.clock.sleep(5 * TURN_S)
+    assert node.role == "member"
+    assert len(node.ledger.records.tail) == LARGE_TAIL
+    await mesh.decide(AddSealer(node.id), 5)
+    await mesh.wait_until(lambda: not node.ledger.records.tail, timeout_s=2 * TURN_S)
 
 
 @pytest.mark.long
 @each_backend
-def test_one_sealer_seals_until_it_leaves_and_then_the_next_steps_in(backend: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        sealers = await start_sealers(mesh, 3)
-        member = await mesh.join(3)
-        manifests = watch_manifests(sealers)
+async def test_one_sealer_seals_until_it_leaves_and_then_the_next_steps_in(mesh: Mesh) -> None:
+    sealers = await start_sealers(mesh, 3)
+    member = await mesh.join(3)
+    manifests = watch_manifests(sealers)
 
-        async def find_signers() -> list[bytes]:
-            """Fill the tail twice, and return the signers of all new manifests, including any that lose a race."""
-            manifests.clear()
-            for _ in range(2):
-                await mesh.publish(3, LARGE_TAIL)
-                await mesh.clock.sleep(3 * TURN_S)
-                assert not member.ledger.records.tail
-            return list(manifests.values())
+    async def find_signers() -> list[bytes]:
+        """Fill the tail twice, and return the signers of all new manifests, including any that lose a race."""
+        manifests.clear()
+        for _ in range(2):
+            await mesh.publish(3, LARGE_TAIL)
+            await mesh.clock.sleep(3 * TURN_S)
+            assert not member.ledger.records.tail
+        return list(manifests.values())
 
-        first, second, _ = member.ledger.records.sealers_in_turn
-        assert await find_signers() == [first, first]
-        number = [node.id for node in sealers].index(first)
-        await mesh.stop(number)
-        assert await find_signers() == [second, second]
-        await mesh.join(number)
-        assert await find_signers() == [second, second]
-        await mesh.settle(6 * LARGE_TAIL)
-
-    run_in_mesh(backend, scenario)
+    first, second, _ = member.ledger.records.sealers_in_turn
+    assert await find_signers() == [first, first]
+    number = [node.id for node in sealers].index(first)
+    await mesh.stop(number)
+    assert await find_signers() == [second, second]
+    await mesh.join(number)
+    assert await find_signers() == [second, second]
+    await mesh.settle(6 * LARGE_TAIL)
 
 
 @pytest.mark.long
 @each_backend
 @pytest.mark.parametrize("num_seals", [1, 4], ids=["within the archive", "beyond the archive"])
-def test_updates_of_the_loser_of_a_race_return_or_are_pinned(backend: str, num_seals: int) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        winner, _ = await start_sealers(mesh, 2)
-        await mesh.stop(1)
-        loser = await mesh.join(1, is_connected=False, budget_bytes=0)
-        reviews = watch_reviews(loser)
-        own = list[Record]()
-        for _ in range(num_seals):
-            own += await mesh.publish(1, 20)
-            await mesh.seal(1)
-        await mesh.publish(0, 100)
-        await mesh.seal(0)
-        num_stored = loser.ledger.archive.num_reversible
-        assert (num_stored == len(own)) == (num_seals == 1)
+async def test_updates_of_the_loser_of_a_race_return_or_are_pinned(mesh: Mesh, num_seals: int) -> None:
+    winner, _ = await start_sealers(mesh, 2)
+    await mesh.stop(1)
+    loser = await mesh.join(1, is_connected=False, budget_bytes=0)
+    reviews = watch_reviews(loser)
+    own = list[Record]()
+    for _ in range(num_seals):
+        own += await mesh.publish(1, 20)
+        await mesh.seal(1)
+    await mesh.publish(0, 100)
+    await mesh.seal(0)
+    num_stored = loser.ledger.archive.num_reversible
+    assert (num_stored == len(own)) == (num_seals == 1)
 
-        await mesh.clock.sleep(3.0)
-        await mesh.connect(1)
-        await mesh.settle()
-        returned = [record for record in own if winner.ledger.records.is_visible(record.id)]
-        assert any(review.discards_updates for review in reviews) == (returned != own)
-        assert returned == own[-num_stored:]
-        assert loser.ledger.sum_check.wrong is None
-
-    run_in_mesh(backend, scenario)
+    await mesh.clock.sleep(3.0)
+    await mesh.connect(1)
+    await mesh.settle()
+    returned = [record for record in own if winner.ledger.records.is_visible(record.id)]
+    assert any(review.discards_updates for review in reviews) == (returned != own)
+    assert returned == own[-num_stored:]
+    assert loser.ledger.sum_check.wrong is None

@@ -19,6 +19,8 @@ from tests.swarm.node.mesh import Mesh
 from tests.swarm.roles.test_guest_rounds import ROUND_S, make_genesis, start_guest
 from tests.swarm.roles.test_pooler import GUEST, list_pools, run_public
 
+pytestmark = pytest.mark.genesis(make_genesis())
+
 
 @pytest.mark.parametrize(("old_s", "new_s"), [(16.0, 100.0), (3000.0, 32.0)])
 def test_guest_follows_within_two_rounds(tmp_path: Path, old_s: float, new_s: float) -> None:
@@ -36,55 +38,52 @@ def test_guest_follows_within_two_rounds(tmp_path: Path, old_s: float, new_s: fl
 
 
 @pytest.mark.parametrize(("new_rate", "num_resets"), [(0.6, 0), (0.1, 1)])
-def test_guest_drops_its_local_weights_after_a_steep_cut(tmp_path: Path, new_rate: float, num_resets: int) -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        await mesh.join(0, pooling=model.pooling)
-        guest = await start_guest(mesh, model, tmp_path)
-        learner = guest.trainer.learner
-        with (
-            mock.patch.object(learner, "reset", wraps=learner.reset) as reset,
-            mock.patch.object(guest.node.events, "emit") as emit,
-        ):
-            for rate in (1.0, new_rate):
-                await mesh.decide(Steer(Settings(learning_rate=rate)))
-                await guest.wait_for_credit(mesh, 3)
-        assert reset.call_count == num_resets
-        assert sum(call.args[0].code is Code.ROUND_DISCARDED for call in emit.call_args_list) == num_resets
-
-    run_public(scenario, make_genesis())
-
-
-def test_newly_named_sealer_reports_missing_data_before_any_guest_needs_it() -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        await mesh.join(0, pooling=model.pooling)
-        broken = dataclasses.replace(model.pooling, compute_gradient=mock.Mock(side_effect=DataError("no text")))
-        second = await mesh.join(1, pooling=broken)
-        await mesh.clock.sleep(ROUND_S)
-        await mesh.decide(AddSealer(second.id))
-        await mesh.wait_until(lambda: second.pooler.outage == "no text", timeout_s=ROUND_S)
-
-    run_public(scenario, make_genesis())
+async def test_guest_drops_its_local_weights_after_a_steep_cut(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path, new_rate: float, num_resets: int
+) -> None:
+    await mesh.join(0, pooling=model.pooling)
+    guest = await start_guest(mesh, model, tmp_path)
+    learner = guest.trainer.learner
+    with (
+        mock.patch.object(learner, "reset", wraps=learner.reset) as reset,
+        mock.patch.object(guest.node.events, "emit") as emit,
+    ):
+        for rate in (1.0, new_rate):
+            await mesh.decide(Steer(Settings(learning_rate=rate)))
+            await guest.wait_for_credit(mesh, 3)
+    assert reset.call_count == num_resets
+    assert sum(call.args[0].code is Code.ROUND_DISCARDED for call in emit.call_args_list) == num_resets
 
 
-def test_guest_on_hold_neither_trains_nor_downloads_and_then_catches_up(tmp_path: Path) -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        sealer = await mesh.join(0, pooling=model.pooling)
-        guest = await start_guest(mesh, model, tmp_path)
-        await start_guest(mesh, model, tmp_path, GUEST + 1)
-        await guest.wait_for_credit(mesh)
-        ledger = guest.node.ledger
-        ledger.hold = USER_PAUSE
-        digest = ledger.replica.digest
-        step = guest.trainer.step
-        await mesh.clock.sleep(3 * ROUND_S)
-        await sealer.sealer.seal()
-        await mesh.decide(Steer(Settings(learning_rate=0.5)))
-        await mesh.clock.sleep(ROUND_S)
-        assert ledger.replica.digest == digest != sealer.ledger.replica.digest and guest.trainer.step <= step + 1
-        assert ledger.roster.settings.learning_rate == 0.5
-        assert guest.node.catch_up.highest_offered < sealer.ledger.records.rank
+async def test_newly_named_sealer_reports_missing_data_before_any_guest_needs_it(
+    mesh: Mesh, model: QuadraticModel
+) -> None:
+    await mesh.join(0, pooling=model.pooling)
+    broken = dataclasses.replace(model.pooling, compute_gradient=mock.Mock(side_effect=DataError("no text")))
+    second = await mesh.join(1, pooling=broken)
+    await mesh.clock.sleep(ROUND_S)
+    await mesh.decide(AddSealer(second.id))
+    await mesh.wait_until(lambda: second.pooler.outage == "no text", timeout_s=ROUND_S)
 
-        ledger.hold = None
-        await guest.wait_for_credit(mesh, 3)
 
-    run_public(scenario, make_genesis())
+async def test_guest_on_hold_neither_trains_nor_downloads_and_then_catches_up(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path
+) -> None:
+    sealer = await mesh.join(0, pooling=model.pooling)
+    guest = await start_guest(mesh, model, tmp_path)
+    await start_guest(mesh, model, tmp_path, GUEST + 1)
+    await guest.wait_for_credit(mesh)
+    ledger = guest.node.ledger
+    ledger.hold = USER_PAUSE
+    digest = ledger.replica.digest
+    step = guest.trainer.step
+    await mesh.clock.sleep(3 * ROUND_S)
+    await sealer.sealer.seal()
+    await mesh.decide(Steer(Settings(learning_rate=0.5)))
+    await mesh.clock.sleep(ROUND_S)
+    assert ledger.replica.digest == digest != sealer.ledger.replica.digest and guest.trainer.step <= step + 1
+    assert ledger.roster.settings.learning_rate == 0.5
+    assert guest.node.catch_up.highest_offered < sealer.ledger.records.rank
+
+    ledger.hold = None
+    await guest.wait_for_credit(mesh, 3)

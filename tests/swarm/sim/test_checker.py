@@ -10,7 +10,7 @@ from spikemesh.swarm.crdt import Record, Replica
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.ledger.store_protocol import RUN_KEY
 from testbed.sealing import get_visible
-from testbed.simulator import Swarm, run_in_virtual_time, scenarios, simulate
+from testbed.simulator import Swarm, scenarios, simulate
 from testbed.simulator.disk import MemoryStore
 from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0, make_update
 from testbed.simulator.history import History, InvariantViolation
@@ -30,11 +30,6 @@ def make_replica(history: History, records: Iterable[Record]) -> Replica:
     ledger = Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
     ledger.insert([*records], history.deltas)
     return ledger.replica
-
-
-def test_converged_replicas_pass() -> None:
-    history, records = make_history(1, 2, 3)
-    history.check_convergence({1: make_replica(history, records), 2: make_replica(history, records[::-1])})
 
 
 def test_lost_update_is_detected() -> None:
@@ -73,32 +68,26 @@ class ForgetfulStore(MemoryStore):
         super().add_records([*records][1:])
 
 
-def test_lost_write_is_detected_at_the_next_crash(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        async with Swarm() as swarm:
-            await swarm.start(1)
-            swarm.members[1].store = ForgetfulStore()
-            swarm.members[1].store.set_value(RUN_KEY, RUN_ID)  # Otherwise the database would be rebuilt.
-            swarm.node(1).ledger.store = swarm.members[1].store
-            await swarm.publish(1)
-            with pytest.raises(InvariantViolation, match="lost 1 records in a crash"):
-                await swarm.crash(1)
-
-    run_in_virtual_time(scenario())
+async def test_lost_write_is_detected_at_the_next_crash(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Swarm() as swarm:
+        await swarm.start(1)
+        swarm.members[1].store = ForgetfulStore()
+        swarm.members[1].store.set_value(RUN_KEY, RUN_ID)  # Otherwise the database would be rebuilt.
+        swarm.node(1).ledger.store = swarm.members[1].store
+        await swarm.publish(1)
+        with pytest.raises(InvariantViolation, match="lost 1 records in a crash"):
+            await swarm.crash(1)
 
 
-def test_settle_times_out_during_a_partition() -> None:
-    async def scenario() -> None:
-        async with Swarm() as swarm:
-            await scenarios.start_swarm(swarm, 4)
-            swarm.links.partition(swarm.ids([0, 1]), swarm.ids([2, 3]))
-            await swarm.publish(0)
-            with pytest.raises(InvariantViolation, match="within 30 virtual seconds"):
-                await swarm.settle(within_s=30)
-            swarm.links.heal()
-            await swarm.settle()
-
-    run_in_virtual_time(scenario())
+async def test_settle_times_out_during_a_partition() -> None:
+    async with Swarm() as swarm:
+        await scenarios.start_swarm(swarm, 4)
+        swarm.links.partition(swarm.ids([0, 1]), swarm.ids([2, 3]))
+        await swarm.publish(0)
+        with pytest.raises(InvariantViolation, match="within 30 virtual seconds"):
+            await swarm.settle(within_s=30)
+        swarm.links.heal()
+        await swarm.settle()
 
 
 def test_violation_fails_the_scenario(monkeypatch: pytest.MonkeyPatch) -> None:

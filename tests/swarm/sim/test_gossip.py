@@ -6,80 +6,66 @@ import pytest
 
 from spikemesh.swarm.sync import peers
 from spikemesh.swarm.sync.gossip import GossipConfig
-from testbed.simulator import NetworkConditions, Swarm, run_in_virtual_time, scenarios
+from testbed.simulator import NetworkConditions, Swarm, scenarios
 from testbed.simulator.fixtures import make_update
 
 PUSH_ONLY = GossipConfig(period_s=1800.0)
 
 
-def test_push_during_an_exchange_is_queued() -> None:
-    async def scenario() -> None:
-        async with Swarm(gossip=PUSH_ONLY, conditions=NetworkConditions(delay_s=(0.5, 0.5))) as swarm:
-            await swarm.start(0)
-            await swarm.start(1, 0)
-            await swarm.publish(1)  # An empty node would get every record without a push.
-            await swarm.wait_until_equal(within_s=20)
-            await swarm.clock.sleep(5.0)
-            await swarm.publish(0)
-            await swarm.clock.sleep(1.2)  # The record is in flight, and this exchange will not carry the next one.
-            record, delta = make_update(7, 1)
-            await swarm.node(0).publish(record, delta)
-            await swarm.wait_until_equal(within_s=10)
-            assert record.id in swarm.node(1).ledger.records
-
-    run_in_virtual_time(scenario())
+async def test_push_during_an_exchange_is_queued() -> None:
+    async with Swarm(gossip=PUSH_ONLY, conditions=NetworkConditions(delay_s=(0.5, 0.5))) as swarm:
+        await swarm.start(0)
+        await swarm.start(1, 0)
+        await swarm.publish(1)  # An empty node would get every record without a push.
+        await swarm.wait_until_equal(within_s=20)
+        await swarm.clock.sleep(5.0)
+        await swarm.publish(0)
+        await swarm.clock.sleep(1.2)  # The record is in flight, and this exchange will not carry the next one.
+        record, delta = make_update(7, 1)
+        await swarm.node(0).publish(record, delta)
+        await swarm.wait_until_equal(within_s=10)
+        assert record.id in swarm.node(1).ledger.records
 
 
 @pytest.mark.long
-def test_push_has_little_overhead() -> None:
+async def test_push_has_little_overhead() -> None:
     """The control overhead per receiver stays small even when there are many signers."""
-
-    async def scenario() -> None:
-        async with Swarm(gossip=PUSH_ONLY, measure_traffic=True) as swarm:
-            await scenarios.start_swarm(swarm, 60)
-            await swarm.clock.sleep(20 * PUSH_ONLY.period_s)  # Let every node discover many peers.
-            swarm.traffic.reset()
-            record = await swarm.publish(3)
-            await swarm.wait_until(
-                lambda: swarm.count_holders(record) >= 50, within_s=20, description="a push to most nodes"
-            )
-            assert swarm.traffic.control_bytes / 50 < 2500
-            assert swarm.traffic.repeated_bytes < 3 * swarm.traffic.payload_bytes
-
-    run_in_virtual_time(scenario())
+    async with Swarm(gossip=PUSH_ONLY, measure_traffic=True) as swarm:
+        await scenarios.start_swarm(swarm, 60)
+        await swarm.clock.sleep(20 * PUSH_ONLY.period_s)  # Let every node discover many peers.
+        swarm.traffic.reset()
+        record = await swarm.publish(3)
+        await swarm.wait_until(
+            lambda: swarm.count_holders(record) >= 50, within_s=20, description="a push to most nodes"
+        )
+        assert swarm.traffic.control_bytes / 50 < 2500
+        assert swarm.traffic.repeated_bytes < 3 * swarm.traffic.payload_bytes
 
 
-def test_stalled_delta_does_not_block_other_records() -> None:
-    async def scenario() -> None:
-        async with Swarm(gossip=PUSH_ONLY) as swarm:
-            for number in range(3):
-                await swarm.start(number, *range(number))
-            receiver = swarm.node(2)
-            await swarm.publish(0)
-            while not receiver.admission.num_waiting:
-                await swarm.clock.sleep(0.01)
-            swarm.links.muted.update(swarm.ids([0]))  # The record has arrived, but its delta never will.
-            record = await swarm.publish(1)
-            took_s = await swarm.wait_until(lambda: swarm.count_holders(record) >= 2, within_s=30, description="a push")
-            assert swarm.node(2).admission.num_waiting and took_s <= 3.0
-
-    run_in_virtual_time(scenario())
+async def test_stalled_delta_does_not_block_other_records() -> None:
+    async with Swarm(gossip=PUSH_ONLY) as swarm:
+        for number in range(3):
+            await swarm.start(number, *range(number))
+        receiver = swarm.node(2)
+        await swarm.publish(0)
+        while not receiver.admission.num_waiting:
+            await swarm.clock.sleep(0.01)
+        swarm.links.muted.update(swarm.ids([0]))  # The record has arrived, but its delta never will.
+        record = await swarm.publish(1)
+        took_s = await swarm.wait_until(lambda: swarm.count_holders(record) >= 2, within_s=30, description="a push")
+        assert swarm.node(2).admission.num_waiting and took_s <= 3.0
 
 
 @pytest.mark.long
-def test_node_can_join_when_all_peer_tables_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_node_can_join_when_all_peer_tables_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "MAX_PEERS", 4)
-
-    async def scenario() -> None:
-        async with Swarm() as swarm:
-            await scenarios.start_swarm(swarm, 16)
-            await swarm.wait_until(
-                lambda: all(swarm.node(n).peers.num_reachable() == 4 for n in swarm.online),
-                within_s=600,
-                description="peer discovery",
-            )
-            await swarm.start(16, 0)
-            await swarm.publish(16)
-            await swarm.wait_until_equal(within_s=60)
-
-    run_in_virtual_time(scenario())
+    async with Swarm() as swarm:
+        await scenarios.start_swarm(swarm, 16)
+        await swarm.wait_until(
+            lambda: all(swarm.node(n).peers.num_reachable() == 4 for n in swarm.online),
+            within_s=600,
+            description="peer discovery",
+        )
+        await swarm.start(16, 0)
+        await swarm.publish(16)
+        await swarm.wait_until_equal(within_s=60)

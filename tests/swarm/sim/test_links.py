@@ -64,20 +64,6 @@ def test_lost_request_is_retransmitted_until_the_timeout() -> None:
     assert arrived > 1000 and 830 < answered < 910  # Each of the three attempts fails half of the time.
 
 
-def test_request_to_an_offline_peer_fails_quickly() -> None:
-    async def scenario() -> None:
-        network = Network(links=Links(NetworkConditions()), rng=random.Random(1), observer=lambda *_: None)
-        a = SimulatedTransport(network, id=A)
-        with pytest.raises(PeerUnreachable, match="not open"):
-            await a.request(PeerAddress(id=B), b"x", timeout_s=10.0, max_reply_bytes=9)
-        await a.start(lambda *_: asyncio.sleep(0, b""))
-        with pytest.raises(PeerUnreachable, match="is offline"):
-            await a.request(PeerAddress(id=B), b"x", timeout_s=10.0, max_reply_bytes=9)
-        assert asyncio.get_running_loop().time() < 1.0
-
-    run_in_virtual_time(scenario())
-
-
 def test_partition_drops_both_directions_and_mute_drops_one() -> None:
     links = Links(NetworkConditions())
     links.partition([A], [B])

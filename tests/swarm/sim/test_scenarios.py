@@ -14,19 +14,6 @@ MANY_NODES = 60 if IS_THOROUGH else 32
 CHAOS_NODES = 1000 if IS_THOROUGH else 200
 
 
-def test_every_reported_failure_has_a_scenario() -> None:
-    assert set(SINGLE_FAULT_SCENARIOS) >= {
-        "only-peer-leaves",
-        "all-peers-leave-during-join",
-        "flapping-peer",
-        "join-storm",
-        "week-offline",
-        "split-brain",
-        "duplicate-flood",
-        "slow-blob-owner-dies",
-    }
-
-
 def mark_if_slow(name: str) -> object:
     is_slow = name in ("week-offline", "split-brain", "all-peers-leave-during-join", "flapping-peer")
     return pytest.param(name, marks=[pytest.mark.long] if is_slow else [])

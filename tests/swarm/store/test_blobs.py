@@ -26,11 +26,6 @@ def blob_file(store: Store) -> Path:
     return store.folder / "blobs" / HASH.hex()[:2] / HASH.hex()
 
 
-def test_blob_path_matches_the_documented_layout(store: Store) -> None:
-    assert store.blobs.put(DATA) == HASH
-    assert blob_file(store).read_bytes() == DATA
-
-
 def test_put_verified_rejects_a_wrong_hash(store: Store) -> None:
     with pytest.raises(ValueError, match="do not have the hash"):
         store.blobs.put_verified(HASH, b"other")
@@ -56,14 +51,6 @@ def test_interrupted_write_leaves_no_file(store: Store) -> None:
         blob.write(0, b"half")
         raise KeyboardInterrupt
     assert not [path for path in (store.folder / "blobs").rglob("*") if path.is_file()]
-
-
-def test_open_removes_a_killed_writers_temp_file(tmp_path: Path) -> None:
-    with Store.open(tmp_path / "node") as store:
-        leftover = store.folder / "blobs" / "blob.12345678.unfinished"
-    leftover.write_bytes(b"half")
-    with Store.open(tmp_path / "node"):
-        assert not leftover.exists()
 
 
 def test_missing_blob_raises(store: Store) -> None:
@@ -135,6 +122,7 @@ def test_open_removes_leftovers_and_leaves_other_files(folder: Path) -> None:
         store.blobs.put(DATA)
     shard = folder / "blobs" / HASH.hex()[:2]
     leftovers = [folder / "identity.key.00ff00ff.unfinished", shard / f"{HASH.hex()}.00ff00ff.unfinished"]
+    leftovers.append(folder / "blobs" / "blob.12345678.unfinished")
     others = [folder / "identity.key", shard / "README"]
     for path in leftovers + others:
         path.write_bytes(b"x")

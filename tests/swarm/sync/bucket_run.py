@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ from spikemesh.swarm.sync.bucket.layout import format_rank
 from spikemesh.swarm.transport.bucket import Bucket
 from testbed.simulator.cluster import get_digests
 from testbed.simulator.fixtures import GENESIS, peer_id
-from tests.swarm.node.mesh import Mesh, run_in_mesh
+from tests.swarm.node.mesh import Mesh
 from tests.swarm.sync.test_bucket import FaultyBucket
 
 ADMIN = 0
@@ -150,10 +150,3 @@ class BucketRun:
     def list_calls(self, call: str) -> list[str]:
         """Return the names on which any node has made this call."""
         return [name for logged, name in self.bucket.log if logged == call]
-
-
-def run_in_bucket(folder: Path, scenario: Callable[[BucketRun], Awaitable[None]]) -> None:
-    async def main(mesh: Mesh) -> None:
-        await scenario(BucketRun(mesh, folder))
-
-    run_in_mesh("bucket", main, genesis=BUCKET_GENESIS)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,6 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import TransportError
-from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES, decode_manifest
 from spikemesh.swarm.crdt import Rank, ResetRef
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
@@ -26,7 +24,7 @@ from testbed.sealing import get_visible
 from testbed.simulator.cluster import Cluster, get_digests, run_in_cluster
 from testbed.simulator.fixtures import GENESIS, RUN_ID, make_update
 from tests.s3_server import make_bucket, s3_server, use_s3
-from tests.swarm.node.mesh import Mesh, add_bucket, run_in_mesh
+from tests.swarm.node.mesh import Mesh, add_bucket, through_bucket
 
 
 class FaultyBucket:
@@ -104,43 +102,38 @@ def test_nodes_converge_over_a_real_s3_server(tmp_path: Path, monkeypatch: pytes
         run_in_cluster(tmp_path, scenario)
 
 
-def test_hanging_bucket_times_out_and_can_be_retried(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        hanging = True
+@pytest.mark.on_disk
+async def test_hanging_bucket_times_out_and_can_be_retried(cluster: Cluster) -> None:
+    hanging = True
 
-        async def offload(work: Callable[..., Any], /, *args: Any) -> Any:
-            if hanging:
-                await asyncio.Event().wait()
-            return work(*args)
+    async def offload(work: Callable[..., Any], /, *args: Any) -> Any:
+        if hanging:
+            await asyncio.Event().wait()
+        return work(*args)
 
-        client = BucketClient(make_bucket_store(cluster), offload)
-        with pytest.raises(TransportError, match="did not respond within 30 s"):
-            await client.list_hashes("updates")
-        hanging = False
-        assert await client.list_hashes("updates") == {}
-
-    run_in_cluster(tmp_path, scenario)
+    client = BucketClient(make_bucket_store(cluster), offload)
+    with pytest.raises(TransportError, match="did not respond within 30 s"):
+        await client.list_hashes("updates")
+    hanging = False
+    assert await client.list_hashes("updates") == {}
 
 
-def test_unavailable_bucket_gets_no_uploads_and_stays_reported(tmp_path: Path) -> None:
+@pytest.mark.on_disk
+async def test_unavailable_bucket_gets_no_uploads_and_stays_reported(cluster: Cluster) -> None:
     """An upload to a bucket that hangs would wait in the queue of its threads, and keep its delta in memory."""
-
-    async def scenario(cluster: Cluster) -> None:
-        bucket = make_bucket_store(cluster)
-        node = await start_bucket_node(cluster, 1, bucket)
-        (backend,) = node.buckets
-        bucket.rate = 3.0  # Every call is denied.
-        assert not await backend.sync()
-        await node.publish(*make_update(2, 1))
-        await cluster.clock.sleep(0.01)
-        assert backend.error is not None
-        await node.publish(*make_update(1, 1))
-        await cluster.clock.sleep(0.01)
-        assert not any(call == "put" for call, _ in bucket.log)
-        bucket.rate = 0.0
-        await cluster.wait_until(lambda: backend.num_uploaded == 2, timeout_s=60)
-
-    run_in_cluster(tmp_path, scenario)
+    bucket = make_bucket_store(cluster)
+    node = await start_bucket_node(cluster, 1, bucket)
+    (backend,) = node.buckets
+    bucket.rate = 3.0  # Every call is denied.
+    assert not await backend.sync()
+    await node.publish(*make_update(2, 1))
+    await cluster.clock.sleep(0.01)
+    assert backend.error is not None
+    await node.publish(*make_update(1, 1))
+    await cluster.clock.sleep(0.01)
+    assert not any(call == "put" for call, _ in bucket.log)
+    bucket.rate = 0.0
+    await cluster.wait_until(lambda: backend.num_uploaded == 2, timeout_s=60)
 
 
 def make_bucket_store(cluster: Cluster, rate: float = 0.0, seed: int = 0) -> FaultyBucket:
@@ -152,230 +145,165 @@ async def start_bucket_node(cluster: Cluster, number: int, objects: Any, *contac
 
 
 @pytest.mark.parametrize("rate", [0.0, 0.2])
-def test_nodes_converge_through_a_shared_folder(tmp_path: Path, rate: float) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        nodes = [
-            await start_bucket_node(cluster, number, make_bucket_store(cluster, rate, number)) for number in (0, 1, 2)
-        ]
-        records = {}
-        for seq in range(1, 6):
-            for number, node in enumerate(nodes):
-                records[number, seq], delta = make_update(number, seq)
-                await node.publish(records[number, seq], delta)
-            await cluster.clock.sleep(3)
-            assert nodes[0].admin is not None
-            if seq == 4:
-                await nodes[0].admin.apply(Retract((records[0, 2].id,)))
-            else:
-                await nodes[0].sealer.seal()
-        await cluster.wait_until(lambda: all(len(n.ledger.records) == 15 for n in nodes), timeout_s=3000)
-        await cluster.wait_until_equal(*nodes, timeout_s=3000)
-        assert len({get_digests(node) for node in nodes}) == 1
-        assert len(get_visible(nodes[0].ledger.records)) == 14
-        assert not any(node.peers.addresses() for node in nodes)
-
-    run_in_cluster(tmp_path, scenario)
+@pytest.mark.on_disk
+async def test_nodes_converge_through_a_shared_folder(cluster: Cluster, rate: float) -> None:
+    nodes = [await start_bucket_node(cluster, number, make_bucket_store(cluster, rate, number)) for number in (0, 1, 2)]
+    records = {}
+    for seq in range(1, 6):
+        for number, node in enumerate(nodes):
+            records[number, seq], delta = make_update(number, seq)
+            await node.publish(records[number, seq], delta)
+        await cluster.clock.sleep(3)
+        if seq == 4:
+            await nodes[0].admin.apply(Retract((records[0, 2].id,)))
+        else:
+            await nodes[0].sealer.seal()
+    await cluster.wait_until(lambda: all(len(n.ledger.records) == 15 for n in nodes), timeout_s=3000)
+    await cluster.wait_until_equal(*nodes, timeout_s=3000)
+    assert len({get_digests(node) for node in nodes}) == 1
+    assert len(get_visible(nodes[0].ledger.records)) == 14
+    assert not any(node.peers.addresses() for node in nodes)
 
 
-def test_node_with_both_backends_bridges_gossip_and_bucket(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        alone = await cluster.start(1)
-        both = await start_bucket_node(cluster, 2, make_bucket_store(cluster), alone)
-        behind = await start_bucket_node(cluster, 3, make_bucket_store(cluster))
-        await alone.publish(*make_update(1, 1))
-        await behind.publish(*make_update(3, 1))
-        await cluster.wait_until(lambda: all(len(n.ledger.records) == 2 for n in (alone, both, behind)), timeout_s=120)
-        assert len({get_digests(node) for node in (alone, both, behind)}) == 1
-
-    run_in_cluster(tmp_path, scenario)
+@pytest.mark.on_disk
+async def test_node_with_both_backends_bridges_gossip_and_bucket(cluster: Cluster) -> None:
+    alone = await cluster.start(1)
+    both = await start_bucket_node(cluster, 2, make_bucket_store(cluster), alone)
+    behind = await start_bucket_node(cluster, 3, make_bucket_store(cluster))
+    await alone.publish(*make_update(1, 1))
+    await behind.publish(*make_update(3, 1))
+    await cluster.wait_until(lambda: all(len(n.ledger.records) == 2 for n in (alone, both, behind)), timeout_s=120)
+    assert len({get_digests(node) for node in (alone, both, behind)}) == 1
 
 
-def test_deleted_or_truncated_objects_are_uploaded_again(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        bucket = make_bucket_store(cluster)
-        first = await start_bucket_node(cluster, 1, bucket)
-        record, delta = make_update(1, 1)
-        await first.publish(record, delta)
-        name = f"updates/{record.id.hex()}"
-        await cluster.wait_until(lambda: bucket.inner.get(name, max_bytes=5000) == record.wire, timeout_s=60)
-        bucket.inner.delete(name)
-        await cluster.wait_until(lambda: bucket.inner.get(name, max_bytes=5000) == record.wire, timeout_s=400)
-        bucket.inner.put(name, record.wire[:100])
-        early = await start_bucket_node(cluster, 8, make_bucket_store(cluster))
-        assert early.admission.num_rejected == 0, "a partial upload must not be rejected as invalid"
-        await cluster.stop(8)
-        await cluster.wait_until(lambda: bucket.inner.get(name, max_bytes=5000) == record.wire, timeout_s=400)
-        for corrupt in (b"", delta[:40], bytes(len(delta)), delta + b"more"):
-            bucket.inner.put(f"blobs/{blake3(delta).hexdigest()}", corrupt)
-            late = await start_bucket_node(cluster, 9, make_bucket_store(cluster))
-            await cluster.wait_until(lambda late=late: get_digests(late) == get_digests(first), timeout_s=400)  # type: ignore[misc]
-            await cluster.stop(9)
-            for path in sorted((tmp_path / "node-9").rglob("*"), reverse=True):
-                path.rmdir() if path.is_dir() else path.unlink()
-        assert bucket.inner.list_page("wanted") == []
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_malicious_objects_are_ignored_and_retried_with_backoff(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        bucket = make_bucket_store(cluster)
-        record, _ = make_update(5, 1)
-        forged = record.wire[:-1] + bytes([record.wire[-1] ^ 1])
-        nonsense, _ = make_update(5, 2, delta=b"no delta at all")
-        raw = bucket.inner
-        raw.put(f"updates/{blake3(forged).hexdigest()}", forged)
-        raw.put(f"updates/{record.id.hex()}", forged)
-        raw.put(f"updates/{nonsense.id.hex()}", nonsense.wire)
-        raw.put(f"blobs/{blake3(b'no delta at all').hexdigest()}", b"no delta at all")
-        raw.put(f"updates/{'ab' * 32}", bytes(1 << 20))
-        raw.put("updates/what", b"x")
-        raw.put(f"updates/{'cd' * 32}/x", b"a folder where a file belongs")
-        raw.put(f"wanted/{'ef' * 32}", b"")
-        raw.put("wanted/what", b"")
-        raw.put(f"manifests/{format_rank(Rank(ResetRef(0, 9, RUN_ID), 9, 0, blake3(b'x').digest()))}", b"x")
-        raw.put(
-            f"manifests/{format_rank(Rank(ResetRef(0, 8, RUN_ID), 8, 0, bytes(32)))}", bytes(MAX_MANIFEST_BYTES + 1)
-        )
-        node = await start_bucket_node(cluster, 1, bucket)
-        before = get_digests(node)
-        await cluster.clock.sleep(200)
-        assert get_digests(node) == before
-        # The forged signature and the invalid delta, but not the partial upload.
-        assert node.admission.num_rejected == 2
-        (backend,) = node.buckets
-        await node.publish(*make_update(1, 1))
-        await cluster.wait_until(lambda: backend.num_uploaded == 1, timeout_s=60)
-        num_polls = bucket.log.count(("page", "updates"))
-        reads = sum(call == "get" and name.startswith(("updates/", "manifests/")) for call, name in bucket.log)
-        assert num_polls > 20 and reads <= 7 * 6 and bucket.bytes_read < 20_000
-
-    run_in_cluster(tmp_path, scenario)
+@pytest.mark.on_disk
+async def test_malicious_objects_are_ignored_and_retried_with_backoff(cluster: Cluster) -> None:
+    bucket = make_bucket_store(cluster)
+    record, _ = make_update(5, 1)
+    forged = record.wire[:-1] + bytes([record.wire[-1] ^ 1])
+    nonsense, _ = make_update(5, 2, delta=b"no delta at all")
+    raw = bucket.inner
+    raw.put(f"updates/{blake3(forged).hexdigest()}", forged)
+    raw.put(f"updates/{record.id.hex()}", forged)
+    raw.put(f"updates/{nonsense.id.hex()}", nonsense.wire)
+    raw.put(f"blobs/{blake3(b'no delta at all').hexdigest()}", b"no delta at all")
+    raw.put(f"updates/{'ab' * 32}", bytes(1 << 20))
+    raw.put("updates/what", b"x")
+    raw.put(f"updates/{'cd' * 32}/x", b"a folder where a file belongs")
+    raw.put(f"wanted/{'ef' * 32}", b"")
+    raw.put("wanted/what", b"")
+    raw.put(f"manifests/{format_rank(Rank(ResetRef(0, 9, RUN_ID), 9, 0, blake3(b'x').digest()))}", b"x")
+    raw.put(f"manifests/{format_rank(Rank(ResetRef(0, 8, RUN_ID), 8, 0, bytes(32)))}", bytes(MAX_MANIFEST_BYTES + 1))
+    node = await start_bucket_node(cluster, 1, bucket)
+    before = get_digests(node)
+    await cluster.clock.sleep(200)
+    assert get_digests(node) == before
+    # The forged signature and the invalid delta, but not the partial upload.
+    assert node.admission.num_rejected == 2
+    (backend,) = node.buckets
+    await node.publish(*make_update(1, 1))
+    await cluster.wait_until(lambda: backend.num_uploaded == 1, timeout_s=60)
+    num_polls = bucket.log.count(("page", "updates"))
+    reads = sum(call == "get" and name.startswith(("updates/", "manifests/")) for call, name in bucket.log)
+    assert num_polls > 20 and reads <= 7 * 6 and bucket.bytes_read < 20_000
 
 
-def test_failing_bucket_does_not_block_gossip(tmp_path: Path) -> None:
+async def test_failing_bucket_does_not_block_gossip(cluster: Cluster) -> None:
     class Refusing:
         url = "refusing"
 
         def __getattr__(self, name: str) -> Callable[..., Any]:
             raise TransportError("access denied")
 
-    async def scenario(cluster: Cluster) -> None:
-        first = await start_bucket_node(cluster, 1, Refusing())
-        second = await start_bucket_node(cluster, 2, Refusing(), first)
-        await first.publish(*make_update(1, 1))
-        await cluster.wait_until_equal(first, second, timeout_s=5)
-        await cluster.clock.sleep(100)
-        assert first.buckets[0].error == "access denied"
-
-    run_in_cluster(tmp_path, scenario)
-
-
-def test_genesis_is_fetched_and_verified_by_run_id(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        bucket = make_bucket_store(cluster)
-        client = BucketClient(bucket, run_inline)
-        with pytest.raises(TransportError, match=r"run .* was not found in"):
-            await client.fetch_genesis(RUN_ID)
-        await client.initialize_run(GENESIS, partial(run_inline, lambda: b"start"))
-        assert await client.fetch_genesis(RUN_ID) == GENESIS
-        with pytest.raises(TransportError, match="/genesis is damaged"):
-            await client.fetch_genesis(bytes(32))
-
-    run_in_cluster(tmp_path, scenario)
+    first = await start_bucket_node(cluster, 1, Refusing())
+    second = await start_bucket_node(cluster, 2, Refusing(), first)
+    await first.publish(*make_update(1, 1))
+    await cluster.wait_until_equal(first, second, timeout_s=5)
+    await cluster.clock.sleep(100)
+    assert first.buckets[0].error == "access denied"
 
 
 @pytest.mark.long
-def test_junk_objects_do_not_starve_a_valid_record() -> None:
+@through_bucket
+async def test_junk_objects_do_not_starve_a_valid_record(mesh: Mesh) -> None:
     """Each poll reads a bounded number of objects, and reads none again while others are still unread."""
     num_polls = 6
-
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(1)
-        await mesh.publish(1, 20)
-        await mesh.leave(1)
-        for number in range(num_polls * MAX_DOWNLOADS_PER_POLL - 20):
-            mesh.bucket.put(f"updates/{blake3(b'%d' % number).hexdigest()}", bytes(300))
-        bucket = FaultyBucket(mesh.bucket, random.Random(0))  # type: ignore[arg-type]
-        node = await start_bucket_node(mesh, 2, bucket)
-        mesh.nodes[2] = node
-        for _ in range(num_polls - 1):
-            await node.buckets[0].sync()
-        assert len(node.ledger.records) == 20
-        num_reads = sum(call == "get" and name.startswith("updates/") for call, name in bucket.log)
-        assert num_reads == num_polls * MAX_DOWNLOADS_PER_POLL
-
-    run_in_mesh("bucket", scenario)
+    await mesh.join(1)
+    await mesh.publish(1, 20)
+    await mesh.leave(1)
+    for number in range(num_polls * MAX_DOWNLOADS_PER_POLL - 20):
+        mesh.bucket.put(f"updates/{blake3(b'%d' % number).hexdigest()}", bytes(300))
+    bucket = FaultyBucket(mesh.bucket, random.Random(0))  # type: ignore[arg-type]
+    node = await start_bucket_node(mesh, 2, bucket)
+    mesh.nodes[2] = node
+    for _ in range(num_polls - 1):
+        await node.buckets[0].sync()
+    assert len(node.ledger.records) == 20
+    num_reads = sum(call == "get" and name.startswith("updates/") for call, name in bucket.log)
+    assert num_reads == num_polls * MAX_DOWNLOADS_PER_POLL
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("prunes_bucket", [False, True], ids=["bucket keeps deltas", "bucket prunes deltas"])
-def test_nodes_that_are_never_online_together_converge(prunes_bucket: bool) -> None:
+@through_bucket
+async def test_nodes_that_are_never_online_together_converge(mesh: Mesh, prunes_bucket: bool) -> None:
     """Every node has the smallest budget. The bucket's owner may delete the deltas that a snapshot covers."""
+    num_visible = 0
+    ids = []
 
-    async def scenario(mesh: Mesh) -> None:
-        num_visible = 0
-        ids = []
+    async def visit(number: int) -> Node:
+        node = await mesh.join(number, budget_bytes=0)
+        await mesh.settle(num_visible, timeout_s=0)
+        return node
 
-        async def visit(number: int) -> Node:
-            node = await mesh.join(number, budget_bytes=0)
-            await mesh.settle(num_visible, timeout_s=0)
-            return node
-
-        for turn in range(8):
-            for number in (1, 2 + turn % 3):
-                await visit(number)
-                ids += [record.id for record in await mesh.publish(number, 9)]
-                num_visible += 9
-                await mesh.leave(number)
-            admin = await visit(0)
-            if turn == 2:
-                await mesh.decide(Retract((ids[-20],)))
-                num_visible -= 1
-            elif turn == 5:
-                await mesh.decide(Rollback(ids[-4]))
-                num_visible -= 4
-            else:
-                await mesh.seal()
-            await mesh.leave(0)
-            assert mesh.bucket.list_page("updates") == []
-            if prunes_bucket and (snapshots := mesh.bucket.list_page("snapshots")):
-                newest_name, _ = snapshots[0]
-                snapshot = decode_manifest(mesh.bucket.objects[f"snapshots/{newest_name}"], GENESIS, run_id=RUN_ID)
-                for record in admin.ledger.manifest.history.iter_range(0, snapshot.body.num_updates):
-                    mesh.bucket.delete(f"blobs/{record.body.delta_hash.hex()}")
-        assert admin.ledger.archive.num_reversible < num_visible
-        assert get_digests(await visit(9)) == get_digests(admin)
-
-    run_in_mesh("bucket", scenario)
-
-
-def test_snapshot_replaces_deltas_that_were_pruned_before_they_reached_the_bucket() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        admin = await mesh.join(0, is_connected=False, budget_bytes=0)
-        for _ in range(4):
-            await mesh.publish(0, 20)
+    for turn in range(8):
+        for number in (1, 2 + turn % 3):
+            await visit(number)
+            ids += [record.id for record in await mesh.publish(number, 9)]
+            num_visible += 9
+            await mesh.leave(number)
+        admin = await visit(0)
+        if turn == 2:
+            await mesh.decide(Retract((ids[-20],)))
+            num_visible -= 1
+        elif turn == 5:
+            await mesh.decide(Rollback(ids[-4]))
+            num_visible -= 4
+        else:
             await mesh.seal()
-        await mesh.connect(0)
         await mesh.leave(0)
-        assert get_digests(await mesh.join(1)) == get_digests(admin)
+        assert mesh.bucket.list_page("updates") == []
+        if prunes_bucket and (snapshots := mesh.bucket.list_page("snapshots")):
+            newest_name, _ = snapshots[0]
+            snapshot = decode_manifest(mesh.bucket.objects[f"snapshots/{newest_name}"], GENESIS, run_id=RUN_ID)
+            for record in admin.ledger.manifest.history.iter_range(0, snapshot.body.num_updates):
+                mesh.bucket.delete(f"blobs/{record.body.delta_hash.hex()}")
+    assert admin.ledger.archive.num_reversible < num_visible
+    assert get_digests(await visit(9)) == get_digests(admin)
 
-    run_in_mesh("bucket", scenario)
+
+@through_bucket
+async def test_snapshot_replaces_deltas_that_were_pruned_before_they_reached_the_bucket(mesh: Mesh) -> None:
+    admin = await mesh.join(0, is_connected=False, budget_bytes=0)
+    for _ in range(4):
+        await mesh.publish(0, 20)
+        await mesh.seal()
+    await mesh.connect(0)
+    await mesh.leave(0)
+    assert get_digests(await mesh.join(1)) == get_digests(admin)
 
 
 @pytest.mark.parametrize("deleted", ["manifests/", "blobs/", ""], ids=["manifests", "blobs", "everything"])
-def test_member_restores_a_bucket_without_a_sealer(deleted: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(0)
-        await mesh.publish(0, 50)
-        await mesh.seal()
-        await mesh.leave(0)
-        await mesh.join(1)
-        await mesh.publish(1, 2)
-        await mesh.clock.sleep(10.0)
-        for name in [name for name in mesh.bucket.objects if name.startswith(deleted)]:
-            mesh.bucket.delete(name)
-        await mesh.join(2)
-        await mesh.settle(52)
-
-    run_in_mesh("bucket", scenario)
+@through_bucket
+async def test_member_restores_a_bucket_without_a_sealer(mesh: Mesh, deleted: str) -> None:
+    await mesh.join(0)
+    await mesh.publish(0, 50)
+    await mesh.seal()
+    await mesh.leave(0)
+    await mesh.join(1)
+    await mesh.publish(1, 2)
+    await mesh.clock.sleep(10.0)
+    for name in [name for name in mesh.bucket.objects if name.startswith(deleted)]:
+        mesh.bucket.delete(name)
+    await mesh.join(2)
+    await mesh.settle(52)

@@ -16,7 +16,6 @@ from tests.swarm.sync.bucket_run import (
     delete,
     flip,
     name_manifest,
-    run_in_bucket,
     truncate,
 )
 
@@ -44,110 +43,102 @@ UNREFERENCED = ("decision", "manifest", "snapshot", "record")
 each_damage = pytest.mark.parametrize("damage", [flip, truncate, delete])
 
 
-def test_matrix_has_every_kind_of_object(tmp_path: Path) -> None:
-    async def scenario(run: BucketRun) -> None:
-        await run.train()
-        await run.start(ADMIN)
-        delete(tmp_path / run.kinds["initial weights"][0])
-        await run.try_to_join()
+async def test_matrix_has_every_kind_of_object(run: BucketRun, tmp_path: Path) -> None:
+    await run.train()
+    await run.start(ADMIN)
+    delete(tmp_path / run.kinds["initial weights"][0])
+    await run.try_to_join()
 
-        written = set(run.list_calls("put")) | run.read_objects().keys()
-        run.kinds[REQUEST] = [name for name in written if name.startswith("wanted/")]
-        assert run.kinds.keys() == {*NEEDED, *SUPERSEDED, REQUEST}
-        assert written <= {name for names in run.kinds.values() for name in names}, "add the new kind to the matrix"
-        folders = {name.partition("/")[0] for name in written}
-        assert folders == {GENESIS, *Folder}, "make this run write to the new folder"
-
-    run_in_bucket(tmp_path, scenario)
+    written = set(run.list_calls("put")) | run.read_objects().keys()
+    run.kinds[REQUEST] = [name for name in written if name.startswith("wanted/")]
+    assert run.kinds.keys() == {*NEEDED, *SUPERSEDED, REQUEST}
+    assert written <= {name for names in run.kinds.values() for name in names}, "add the new kind to the matrix"
+    folders = {name.partition("/")[0] for name in written}
+    assert folders == {GENESIS, *Folder}, "make this run write to the new folder"
 
 
 @pytest.mark.long
 @each_damage
 @pytest.mark.parametrize("kind", NEEDED)
-def test_member_heals_an_object_before_anyone_needs_it(tmp_path: Path, kind: str, damage: Damage) -> None:
-    async def scenario(run: BucketRun) -> None:
-        await run.train()
-        path = tmp_path / run.kinds[kind][0]
-        intact = path.read_bytes()
-        new_snapshot = tmp_path / name_manifest(run.mesh.nodes[MEMBER].ledger.manifest, "snapshots")
-        damage(path)
-
-        def has_healed() -> bool:
-            if kind in ("chunk", "snapshot's page"):  # The member has only those of the newest manifest.
-                return new_snapshot.exists()
-            return path.exists() and path.read_bytes() == intact
-
-        assert await run.poll(200, until=has_healed)
-        await run.mesh.stop(MEMBER)
-        assert str(tmp_path) not in await run.try_to_join()
-        assert run.has_converged(NEWCOMER)
-
-    run_in_bucket(tmp_path, scenario)
-
-
-@pytest.mark.long
-@each_damage
-@pytest.mark.parametrize("kind", NEEDED)
-def test_lone_reader_names_the_object_and_recovers_once_a_member_returns(
-    tmp_path: Path, kind: str, damage: Damage
+async def test_member_heals_an_object_before_anyone_needs_it(
+    run: BucketRun, tmp_path: Path, kind: str, damage: Damage
 ) -> None:
-    async def scenario(run: BucketRun) -> None:
-        await run.train()
-        await run.mesh.stop(MEMBER)
-        path = tmp_path / run.kinds[kind][0]
-        damage(path)
-        before = run.read_objects()
+    await run.train()
+    path = tmp_path / run.kinds[kind][0]
+    intact = path.read_bytes()
+    new_snapshot = tmp_path / name_manifest(run.mesh.nodes[MEMBER].ledger.manifest, "snapshots")
+    damage(path)
 
-        messages = await run.try_to_join()
-        await run.poll(10)
-        if damage is not delete:
-            assert f"{path} is damaged" in messages
-        elif kind not in UNREFERENCED:
-            assert f"{path} is missing" in messages
-        after = run.read_objects()
-        assert before.keys() <= after.keys()
-        assert {name for name in before if after[name] != before[name]} <= {run.kinds[kind][0]}
+    def has_healed() -> bool:
+        if kind in ("chunk", "snapshot's page"):  # The member has only those of the newest manifest.
+            return new_snapshot.exists()
+        return path.exists() and path.read_bytes() == intact
 
-        await run.start(MEMBER)
-        await run.poll(10)
-        if NEWCOMER not in run.mesh.nodes:
-            await run.join(NEWCOMER)
-        assert await run.poll(100, until=lambda: run.has_converged(NEWCOMER))
+    assert await run.poll(200, until=has_healed)
+    await run.mesh.stop(MEMBER)
+    assert str(tmp_path) not in await run.try_to_join()
+    assert run.has_converged(NEWCOMER)
 
-    run_in_bucket(tmp_path, scenario)
+
+@pytest.mark.long
+@each_damage
+@pytest.mark.parametrize("kind", NEEDED)
+async def test_lone_reader_names_the_object_and_recovers_once_a_member_returns(
+    run: BucketRun, tmp_path: Path, kind: str, damage: Damage
+) -> None:
+    await run.train()
+    await run.mesh.stop(MEMBER)
+    path = tmp_path / run.kinds[kind][0]
+    damage(path)
+    before = run.read_objects()
+
+    messages = await run.try_to_join()
+    await run.poll(10)
+    if damage is not delete:
+        assert f"{path} is damaged" in messages
+    elif kind not in UNREFERENCED:
+        assert f"{path} is missing" in messages
+    after = run.read_objects()
+    assert before.keys() <= after.keys()
+    assert {name for name in before if after[name] != before[name]} <= {run.kinds[kind][0]}
+
+    await run.start(MEMBER)
+    await run.poll(10)
+    if NEWCOMER not in run.mesh.nodes:
+        await run.join(NEWCOMER)
+    assert await run.poll(100, until=lambda: run.has_converged(NEWCOMER))
 
 
 @pytest.mark.long
 @each_damage
 @pytest.mark.parametrize("kind", SUPERSEDED)
-def test_superseded_object_is_neither_needed_nor_restored(tmp_path: Path, kind: str, damage: Damage) -> None:
+async def test_superseded_object_is_neither_needed_nor_restored(
+    run: BucketRun, tmp_path: Path, kind: str, damage: Damage
+) -> None:
     """The sealer has a copy, but the bucket's owner may have deleted the object to save space."""
-
-    async def scenario(run: BucketRun) -> None:
-        await run.train()
-        damage(tmp_path / run.kinds[kind][0])
-        before = run.read_objects()
-        await run.mesh.stop(MEMBER)
-        await run.join(NEWCOMER)
-        assert run.has_converged(NEWCOMER)
-        await run.start(ADMIN)
-        await run.poll(16)
-        assert run.read_objects() == before
-
-    run_in_bucket(tmp_path, scenario)
+    await run.train()
+    damage(tmp_path / run.kinds[kind][0])
+    before = run.read_objects()
+    await run.mesh.stop(MEMBER)
+    await run.join(NEWCOMER)
+    assert run.has_converged(NEWCOMER)
+    await run.start(ADMIN)
+    await run.poll(16)
+    assert run.read_objects() == before
 
 
-@each_damage
-def test_damaged_request_is_served(tmp_path: Path, damage: Damage) -> None:
-    async def scenario(run: BucketRun) -> None:
-        await run.train()
-        await run.mesh.stop(MEMBER)
-        flip(tmp_path / run.kinds["tail delta"][0])
-        await run.join(NEWCOMER)
-        (request,) = (tmp_path / "wanted").iterdir()
-        damage(request)
-        await run.start(MEMBER)
-        assert await run.poll(10, until=lambda: run.has_converged(NEWCOMER))
-        assert await run.poll(10, until=lambda: not request.exists())
+def lengthen(path: Path) -> None:
+    path.write_bytes(path.read_bytes() + b"more")
 
-    run_in_bucket(tmp_path, scenario)
+
+@pytest.mark.parametrize(("damage", "damage_delta"), [(flip, lengthen), (truncate, flip), (delete, flip)])
+async def test_damaged_request_is_served(run: BucketRun, tmp_path: Path, damage: Damage, damage_delta: Damage) -> None:
+    await run.train()
+    await run.mesh.stop(MEMBER)
+    damage_delta(tmp_path / run.kinds["tail delta"][0])
+    await run.join(NEWCOMER)
+    (request,) = (tmp_path / "wanted").iterdir()
+    damage(request)
+    await run.start(MEMBER)
+    assert await run.poll(10, until=lambda: run.has_converged(NEWCOMER))
+    assert await run.poll(10, until=lambda: not request.exists())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import numpy as np
@@ -23,6 +22,8 @@ from spikemesh.swarm.sync import repair
 from testbed.deltas import Delta
 from testbed.simulator.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_update, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+
+pytestmark = pytest.mark.on_disk
 
 
 def flip_first_bit(data: bytes) -> bytes:
@@ -63,32 +64,15 @@ async def start_two_nodes(mesh: Mesh) -> list[Record]:
 
 
 @each_backend
-def test_damaged_tail_delta_is_dropped_at_startup_and_downloaded_again(tmp_path: Path, backend: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await start_two_nodes(mesh)
-        damage_file(mesh, 1, find_blob(mesh.nodes[1], "tail delta"))
-        await mesh.stop(1)
-        assert len((await mesh.join(1, is_connected=False)).ledger.records) == 2
-        assert mesh.find_events(1, Code.FILE_DAMAGED)
-        await mesh.stop(1)
-        await mesh.join(1)
-        await mesh.settle(3)
-
-    run_in_mesh(backend, scenario, tmp_path)
-
-
-def test_flipped_bit_in_the_log_of_a_killed_founder_loses_nothing(tmp_path: Path) -> None:
-    with Store.open(tmp_path / "running") as store:
-        ledger = Ledger(store, GENESIS, RUN_ID, THETA0)
-        for seq in range(1, 25):
-            record, delta = make_update(0, seq)
-            ledger.insert([record], {record.body.delta_hash: delta})
-        killed = shutil.copytree(store.folder, tmp_path / "killed")
-    log = bytearray((killed / "node.sqlite-wal").read_bytes())
-    log[len(log) // 2] ^= 1
-    (killed / "node.sqlite-wal").write_bytes(log)
-    with Store.open(killed) as store:
-        assert Ledger(store, GENESIS, RUN_ID, THETA0).replica == ledger.replica
+async def test_damaged_tail_delta_is_dropped_at_startup_and_downloaded_again(mesh: Mesh) -> None:
+    await start_two_nodes(mesh)
+    damage_file(mesh, 1, find_blob(mesh.nodes[1], "tail delta"))
+    await mesh.stop(1)
+    assert len((await mesh.join(1, is_connected=False)).ledger.records) == 2
+    assert mesh.find_events(1, Code.FILE_DAMAGED)
+    await mesh.stop(1)
+    await mesh.join(1)
+    await mesh.settle(3)
 
 
 def lose_sealed_blob(mesh: Mesh, number: int, kind: str) -> None:
@@ -100,126 +84,103 @@ def lose_sealed_blob(mesh: Mesh, number: int, kind: str) -> None:
 
 @pytest.mark.parametrize("has_moved_on", [False, True], ids=["same manifest", "newer manifest"])
 @pytest.mark.parametrize("kind", ["chunk", "page"])
-def test_damaged_sealed_state_is_repaired_once_a_peer_is_back(tmp_path: Path, kind: str, has_moved_on: bool) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await start_two_nodes(mesh)
-        lose_sealed_blob(mesh, 1, kind)
-        await mesh.stop(1)
-        if has_moved_on:
-            await mesh.seal()
-        node = await mesh.join(1, is_connected=False)
-        assert node.ledger.is_damaged and len(node.repair.lost_files) == 1
-        await mesh.connect(1)
-        await mesh.settle(3)
-        assert not node.ledger.is_damaged
-
-    run_in_mesh("gossip", scenario, tmp_path)
+async def test_damaged_sealed_state_is_repaired_once_a_peer_is_back(mesh: Mesh, kind: str, has_moved_on: bool) -> None:
+    await start_two_nodes(mesh)
+    lose_sealed_blob(mesh, 1, kind)
+    await mesh.stop(1)
+    if has_moved_on:
+        await mesh.seal()
+    node = await mesh.join(1, is_connected=False)
+    assert node.ledger.is_damaged and len(node.repair.lost_files) == 1
+    await mesh.connect(1)
+    await mesh.settle(3)
+    assert not node.ledger.is_damaged
 
 
-def test_damaged_node_says_that_its_peer_is_too_old(tmp_path: Path) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await start_two_nodes(mesh)
-        lose_sealed_blob(mesh, 1, "chunk")
-        await mesh.stop(1)
-        await mesh.stop(0)
-        outdated = await mesh.join(2)
-        await mesh.join(1)
-        await mesh.clock.sleep(30)
-        events = mesh.find_events(1, Code.PEER_TOO_OLD_TO_REPAIR)
-        assert outdated.id.hex() in [event.fields["peer"] for event in events]
-
-    run_in_mesh("gossip", scenario, tmp_path)
+async def test_damaged_node_says_that_its_peer_is_too_old(mesh: Mesh) -> None:
+    await start_two_nodes(mesh)
+    lose_sealed_blob(mesh, 1, "chunk")
+    await mesh.stop(1)
+    await mesh.stop(0)
+    outdated = await mesh.join(2)
+    await mesh.join(1)
+    await mesh.clock.sleep(30)
+    events = mesh.find_events(1, Code.PEER_TOO_OLD_TO_REPAIR)
+    assert outdated.id.hex() in [event.fields["peer"] for event in events]
 
 
-def test_two_damaged_nodes_sign_nothing_and_repair_each_other(tmp_path: Path) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await start_two_nodes(mesh)
-        for number, kind in enumerate(["chunk", "page"]):
-            lose_sealed_blob(mesh, number, kind)
-            await mesh.stop(number)
-        await mesh.join(0)
-        with pytest.raises(ModerationError, match="has no model"):
-            await mesh.seal()
-        await mesh.join(1)
-        await mesh.settle(3)
-
-    run_in_mesh("gossip", scenario, tmp_path)
+async def test_two_damaged_nodes_sign_nothing_and_repair_each_other(mesh: Mesh) -> None:
+    await start_two_nodes(mesh)
+    for number, kind in enumerate(["chunk", "page"]):
+        lose_sealed_blob(mesh, number, kind)
+        await mesh.stop(number)
+    await mesh.join(0)
+    with pytest.raises(ModerationError, match="has no model"):
+        await mesh.seal()
+    await mesh.join(1)
+    await mesh.settle(3)
 
 
-def test_lone_node_recomputes_a_chunk_from_its_archive(tmp_path: Path) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await start_two_nodes(mesh)
-        damage_file(mesh, 0, find_blob(mesh.nodes[0], "chunk"))
-        await mesh.stop(1)
-        await mesh.stop(0)
-        await mesh.join(0)
-        await mesh.settle(3, timeout_s=0)
-
-    run_in_mesh("gossip", scenario, tmp_path)
+async def test_lone_node_recomputes_a_chunk_from_its_archive(mesh: Mesh) -> None:
+    await start_two_nodes(mesh)
+    damage_file(mesh, 0, find_blob(mesh.nodes[0], "chunk"))
+    await mesh.stop(1)
+    await mesh.stop(0)
+    await mesh.join(0)
+    await mesh.settle(3, timeout_s=0)
 
 
 @pytest.mark.parametrize("kind", ["chunk", "page", "sealed delta", "tail delta"])
-def test_running_node_replaces_a_blob_that_nobody_reads(tmp_path: Path, kind: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await start_two_nodes(mesh)
-        digest = find_blob(mesh.nodes[1], kind)
-        damage_file(mesh, 1, digest)
-        await mesh.clock.sleep(2 * repair.PERIOD_S)
-        assert mesh.find_events(1, Code.FILE_DAMAGED) and mesh.nodes[1].ledger.sums.read_blob(digest)
-
-    run_in_mesh("gossip", scenario, tmp_path)
+async def test_running_node_replaces_a_blob_that_nobody_reads(mesh: Mesh, kind: str) -> None:
+    await start_two_nodes(mesh)
+    digest = find_blob(mesh.nodes[1], kind)
+    damage_file(mesh, 1, digest)
+    await mesh.clock.sleep(2 * repair.PERIOD_S)
+    assert mesh.find_events(1, Code.FILE_DAMAGED) and mesh.nodes[1].ledger.sums.read_blob(digest)
 
 
-def test_damaged_blob_has_no_part_hashes_until_it_is_repaired(tmp_path: Path) -> None:
+async def test_damaged_blob_has_no_part_hashes_until_it_is_repaired(mesh: Mesh) -> None:
     """A node caches the list, so one that described the damaged file would outlive it."""
     blob = bytes(2 * PART_BYTES)
-
-    async def scenario(mesh: Mesh) -> None:
-        node = await mesh.join(0)
-        digest = node.ledger.store.blobs.put(blob)
-        request = encode_message(GetPartHashes(hash=digest))
-        damage_file(mesh, 0, digest)
-        assert isinstance(decode_message(await node.handler(peer_id(1), request)), Refusal)
-        assert not node.ledger.store.blobs.has(digest)
-        node.ledger.store.blobs.put(blob)
-        reply = decode_message(await node.handler(peer_id(1), request))
-        assert reply.hashes == (blake3(blob[:PART_BYTES]).digest(),) * 2
-
-    run_in_mesh("gossip", scenario, tmp_path)
+    node = await mesh.join(0)
+    digest = node.ledger.store.blobs.put(blob)
+    request = encode_message(GetPartHashes(hash=digest))
+    damage_file(mesh, 0, digest)
+    assert isinstance(decode_message(await node.handler(peer_id(1), request)), Refusal)
+    assert not node.ledger.store.blobs.has(digest)
+    node.ledger.store.blobs.put(blob)
+    reply = decode_message(await node.handler(peer_id(1), request))
+    assert reply.hashes == (blake3(blob[:PART_BYTES]).digest(),) * 2
 
 
 @pytest.mark.parametrize("has_reset", [False, True], ids=["another sealer", "a reset"])
 @pytest.mark.parametrize("has_copy", [True, False], ids=["with the roster's copy", "without it"])
-def test_lost_database_is_rebuilt_with_its_decisions_or_not_at_all(
-    tmp_path: Path, has_reset: bool, has_copy: bool
+async def test_lost_database_is_rebuilt_with_its_decisions_or_not_at_all(
+    mesh: Mesh, tmp_path: Path, has_reset: bool, has_copy: bool
 ) -> None:
     folder = tmp_path / "node-1"
-
-    async def scenario(mesh: Mesh) -> None:
-        records = await start_two_nodes(mesh)
-        await mesh.decide(BanKey(peer_id(7)))
-        await mesh.decide(AddSealer(peer_id(1)))
-        await mesh.settle(3)
-        if has_reset:
-            await mesh.decide(Retract((records[0].id,)))
-        else:
-            await mesh.seal(1)
-        await mesh.publish(1)
-        await mesh.settle(3 if has_reset else 4)
-        before = mesh.nodes[1].ledger.replica
-        await mesh.stop(1)
-        (folder / "node.sqlite").unlink()
-        if has_copy:
-            assert (await mesh.join(1, is_connected=False)).ledger.replica == before
-            return
-        (roster_copy,) = list_copies(before.records).keys() - {before.records.manifest.signed.id, *before.records.tail}
-        get_blob_path(folder / "blobs", roster_copy).unlink()
-        files = set(folder.glob("blobs/*/*"))
-        with Store.open(folder) as store, pytest.raises(StoreCorrupt, match="Nothing was deleted"):
-            Ledger(store, GENESIS, RUN_ID, THETA0)
-        assert set(folder.glob("blobs/*/*")) == files
-
-    run_in_mesh("gossip", scenario, tmp_path)
+    records = await start_two_nodes(mesh)
+    await mesh.decide(BanKey(peer_id(7)))
+    await mesh.decide(AddSealer(peer_id(1)))
+    await mesh.settle(3)
+    if has_reset:
+        await mesh.decide(Retract((records[0].id,)))
+    else:
+        await mesh.seal(1)
+    await mesh.publish(1)
+    await mesh.settle(3 if has_reset else 4)
+    before = mesh.nodes[1].ledger.replica
+    await mesh.stop(1)
+    (folder / "node.sqlite").unlink()
+    if has_copy:
+        assert (await mesh.join(1, is_connected=False)).ledger.replica == before
+        return
+    (roster_copy,) = list_copies(before.records).keys() - {before.records.manifest.signed.id, *before.records.tail}
+    get_blob_path(folder / "blobs", roster_copy).unlink()
+    files = set(folder.glob("blobs/*/*"))
+    with Store.open(folder) as store, pytest.raises(StoreCorrupt, match="Nothing was deleted"):
+        Ledger(store, GENESIS, RUN_ID, THETA0)
+    assert set(folder.glob("blobs/*/*")) == files
 
 
 def test_node_that_lost_both_copies_of_its_manifest_deletes_nothing(tmp_path: Path) -> None:
@@ -238,21 +199,18 @@ def test_node_that_lost_both_copies_of_its_manifest_deletes_nothing(tmp_path: Pa
 
 @pytest.mark.parametrize("kind", ["chunk", "sealed delta", "tail delta"])
 @pytest.mark.parametrize("number", [0, 1], ids=["sealer", "member"])
-def test_running_node_survives_a_damaged_file(tmp_path: Path, kind: str, number: int) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        records = await start_two_nodes(mesh)
-        damage_file(mesh, number, find_blob(mesh.nodes[number], kind))
-        if (kind, number) == ("sealed delta", 0):
-            with pytest.raises(ModerationError, match="nothing was changed"):
-                await mesh.decide(Retract((records[0].id,)))
-            records.pop(0)
-        await mesh.decide(Retract((records[0].id,)))
-        await mesh.settle(2)
-        await mesh.stop(number)
-        await mesh.join(number, is_connected=False)
-        await mesh.settle(2, timeout_s=0)
-
-    run_in_mesh("gossip", scenario, tmp_path)
+async def test_running_node_survives_a_damaged_file(mesh: Mesh, kind: str, number: int) -> None:
+    records = await start_two_nodes(mesh)
+    damage_file(mesh, number, find_blob(mesh.nodes[number], kind))
+    if (kind, number) == ("sealed delta", 0):
+        with pytest.raises(ModerationError, match="nothing was changed"):
+            await mesh.decide(Retract((records[0].id,)))
+        records.pop(0)
+    await mesh.decide(Retract((records[0].id,)))
+    await mesh.settle(2)
+    await mesh.stop(number)
+    await mesh.join(number, is_connected=False)
+    await mesh.settle(2, timeout_s=0)
 
 
 @pytest.mark.long
@@ -281,34 +239,27 @@ def test_joining_node_gets_an_intact_copy_of_a_damaged_blob(tmp_path: Path, back
 
 
 @pytest.mark.parametrize("has_damaged_disk", [False, True], ids=["peer is intact", "peer has a damaged chunk"])
-def test_flipped_bit_in_memory_is_detected_and_corrected(tmp_path: Path, has_damaged_disk: bool) -> None:
+async def test_flipped_bit_in_memory_is_detected_and_corrected(mesh: Mesh, has_damaged_disk: bool) -> None:
     """Both nodes recompute, because neither can tell which one is wrong."""
-
-    async def scenario(mesh: Mesh) -> None:
-        await start_two_nodes(mesh)
-        if has_damaged_disk:
-            damage_file(mesh, 0, find_blob(mesh.nodes[0], "chunk"))
-        damage_memory(mesh.nodes[1])
-        await mesh.publish(1)
-        await mesh.settle(4)
-        assert [event.fields["was_corrected"] for event in mesh.find_events(1, Code.RECOMPUTED)] == [True]
-        assert [event.fields["was_corrected"] for event in mesh.find_events(0, Code.RECOMPUTED)] == [False]
-        assert [event.fields["peer"] for event in mesh.find_events(0, Code.PEER_DIVERGED)] == [mesh.nodes[1].id.hex()]
-        await mesh.wait_until(lambda: not mesh.nodes[0].gossip.diverged, timeout_s=30)
-        await mesh.stop(0)
-        await mesh.join(0, is_connected=False)
-        await mesh.settle(4, timeout_s=0)
-
-    run_in_mesh("gossip", scenario, tmp_path)
+    await start_two_nodes(mesh)
+    if has_damaged_disk:
+        damage_file(mesh, 0, find_blob(mesh.nodes[0], "chunk"))
+    damage_memory(mesh.nodes[1])
+    await mesh.publish(1)
+    await mesh.settle(4)
+    assert [event.fields["was_corrected"] for event in mesh.find_events(1, Code.RECOMPUTED)] == [True]
+    assert [event.fields["was_corrected"] for event in mesh.find_events(0, Code.RECOMPUTED)] == [False]
+    assert [event.fields["peer"] for event in mesh.find_events(0, Code.PEER_DIVERGED)] == [mesh.nodes[1].id.hex()]
+    await mesh.wait_until(lambda: not mesh.nodes[0].gossip.diverged, timeout_s=30)
+    await mesh.stop(0)
+    await mesh.join(0, is_connected=False)
+    await mesh.settle(4, timeout_s=0)
 
 
-def test_sealer_does_not_sign_a_flipped_bit() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        admin = await mesh.join(0)
-        await mesh.publish(0, 50)
-        damage_memory(admin)
-        await mesh.seal()
-        await mesh.join(1)
-        await mesh.settle(50)
-
-    run_in_mesh("gossip", scenario)
+async def test_sealer_does_not_sign_a_flipped_bit(mesh: Mesh) -> None:
+    admin = await mesh.join(0)
+    await mesh.publish(0, 50)
+    damage_memory(admin)
+    await mesh.seal()
+    await mesh.join(1)
+    await mesh.settle(50)

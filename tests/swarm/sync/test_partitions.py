@@ -16,7 +16,7 @@ from spikemesh.swarm.ledger.pins import MAX_SHRUNK_WEIGHT, Review
 from spikemesh.swarm.roles.sealer import MAX_WAIT_S
 from testbed.simulator.cluster import get_digests
 from testbed.simulator.fixtures import peer_id
-from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.swarm.node.mesh import Mesh, each_backend, through_bucket
 
 HALF = FULL_SHARE // 2
 
@@ -53,100 +53,83 @@ async def heal(mesh: Mesh) -> None:
 
 @each_backend
 @pytest.mark.parametrize("sealed", [(), (0,), (0, 1)], ids=str)
-def test_branches_are_averaged_and_a_newcomer_and_a_restart_agree(backend: str, sealed: tuple[int, ...]) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await train_apart(mesh, 4, has_two_sealers=1 in sealed)
-        for number in sealed:
-            await mesh.seal(number)
-        await heal(mesh)
-        assert count_shares(mesh) == {FULL_SHARE: 1, HALF: 8}
-        assert collect_statistics(mesh.nodes[1]).num_averaged == 8
-        assert mesh.nodes[1].ledger.sum_check.wrong is None
+async def test_branches_are_averaged_and_a_newcomer_and_a_restart_agree(mesh: Mesh, sealed: tuple[int, ...]) -> None:
+    await train_apart(mesh, 4, has_two_sealers=1 in sealed)
+    for number in sealed:
+        await mesh.seal(number)
+    await heal(mesh)
+    assert count_shares(mesh) == {FULL_SHARE: 1, HALF: 8}
+    assert collect_statistics(mesh.nodes[1]).num_averaged == 8
+    assert mesh.nodes[1].ledger.sum_check.wrong is None
 
-        await mesh.leave(1)
-        await mesh.join(1)
-        await mesh.join(2)
-        await mesh.settle(9)
-
-    run_in_mesh(backend, scenario)
+    await mesh.leave(1)
+    await mesh.join(1)
+    await mesh.join(2)
+    await mesh.settle(9)
 
 
-def test_workers_write_the_version_vectors_that_show_their_branches(tmp_path: Path) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(0)
-        await mesh.join(1, is_connected=False)
-        await asyncio.gather(*(mesh.make_worker(number, tmp_path, 5)[0].run() for number in (0, 1)))
-        await heal(mesh)
-        assert count_shares(mesh) == {HALF: 10}
-
-    run_in_mesh("gossip", scenario)
+async def test_workers_write_the_version_vectors_that_show_their_branches(mesh: Mesh, tmp_path: Path) -> None:
+    await mesh.join(0)
+    await mesh.join(1, is_connected=False)
+    await asyncio.gather(*(mesh.make_worker(number, tmp_path, 5)[0].run() for number in (0, 1)))
+    await heal(mesh)
+    assert count_shares(mesh) == {HALF: 10}
 
 
-def test_sealer_without_the_deltas_leaves_the_branch_to_one_that_has_them() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await train_apart(mesh, 4, has_two_sealers=True)
-        await mesh.publish(0, 60)
-        await mesh.train(0)
-        await mesh.seal(0)
-        await mesh.leave(0)
-        await mesh.connect(1)  # It downloads the sum, which is smaller than the deltas.
-        await mesh.clock.sleep(MAX_WAIT_S / 2)
-        assert len(mesh.nodes[1].ledger.records.waiting) == 4
-        await mesh.join(0)
-        await mesh.wait_until(lambda: not mesh.nodes[1].ledger.records.waiting, timeout_s=120.0)
-        await mesh.settle()
-        assert 0 not in count_shares(mesh)
-
-    run_in_mesh("bucket", scenario)
+@through_bucket
+async def test_sealer_without_the_deltas_leaves_the_branch_to_one_that_has_them(mesh: Mesh) -> None:
+    await train_apart(mesh, 4, has_two_sealers=True)
+    await mesh.publish(0, 60)
+    await mesh.train(0)
+    await mesh.seal(0)
+    await mesh.leave(0)
+    await mesh.connect(1)  # It downloads the sum, which is smaller than the deltas.
+    await mesh.clock.sleep(MAX_WAIT_S / 2)
+    assert len(mesh.nodes[1].ledger.records.waiting) == 4
+    await mesh.join(0)
+    await mesh.wait_until(lambda: not mesh.nodes[1].ledger.records.waiting, timeout_s=120.0)
+    await mesh.settle()
+    assert 0 not in count_shares(mesh)
 
 
-def test_long_branch_that_loses_is_reported_and_its_model_is_kept() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        num_rounds = MAX_SHRUNK_WEIGHT // WEIGHT_ONE + 1
-        await train_apart(mesh, num_rounds, weight=WEIGHT_ONE)
-        await mesh.train(0)
-        await mesh.seal(0)
-        sealers_model = get_digests(mesh.nodes[0])[1]
-        reviews = list[Review]()
-        mesh.nodes[1].ledger.before_change = lambda _, review: reviews.append(review)
+async def test_long_branch_that_loses_is_reported_and_its_model_is_kept(mesh: Mesh) -> None:
+    num_rounds = MAX_SHRUNK_WEIGHT // WEIGHT_ONE + 1
+    await train_apart(mesh, num_rounds, weight=WEIGHT_ONE)
+    await mesh.train(0)
+    await mesh.seal(0)
+    sealers_model = get_digests(mesh.nodes[0])[1]
+    reviews = list[Review]()
+    mesh.nodes[1].ledger.before_change = lambda _, review: reviews.append(review)
 
-        await heal(mesh)
-        assert get_digests(mesh.nodes[1])[1] == sealers_model
-        assert [collect_statistics(mesh.nodes[number]).num_own_discarded for number in (0, 1)] == [0, num_rounds]
-        assert collect_statistics(mesh.nodes[0]).num_discarded == num_rounds
-        assert reviews[0].shrinks_updates
-        for node in mesh.nodes.values():  # Each update claims one token, and the discarded ones use no budget.
-            assert node.ledger.records.num_tokens == node.ledger.records.num_visible - num_rounds
-
-    run_in_mesh("gossip", scenario)
+    await heal(mesh)
+    assert get_digests(mesh.nodes[1])[1] == sealers_model
+    assert [collect_statistics(mesh.nodes[number]).num_own_discarded for number in (0, 1)] == [0, num_rounds]
+    assert collect_statistics(mesh.nodes[0]).num_discarded == num_rounds
+    assert reviews[0].shrinks_updates
+    for node in mesh.nodes.values():  # Each update claims one token, and the discarded ones use no budget.
+        assert node.ledger.records.num_tokens == node.ledger.records.num_visible - num_rounds
 
 
-def test_lost_delta_of_the_tail_does_not_stop_a_node_when_its_share_changes() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await train_apart(mesh, 3)
-        ledger = mesh.nodes[0].ledger
-        lost = list(ledger.records.tail.values())[-1].body.delta_hash
-        ledger.store.blobs.delete(lost)
-        await mesh.connect(1)
-        await mesh.wait_until(lambda: len(ledger.records) == 6, timeout_s=60.0)
-        assert ledger.replica.digest == ledger.sums.build_replica(ledger.records).digest
-
-    run_in_mesh("gossip", scenario)
+async def test_lost_delta_of_the_tail_does_not_stop_a_node_when_its_share_changes(mesh: Mesh) -> None:
+    await train_apart(mesh, 3)
+    ledger = mesh.nodes[0].ledger
+    lost = list(ledger.records.tail.values())[-1].body.delta_hash
+    ledger.store.blobs.delete(lost)
+    await mesh.connect(1)
+    await mesh.wait_until(lambda: len(ledger.records) == 6, timeout_s=60.0)
+    assert ledger.replica.digest == ledger.sums.build_replica(ledger.records).digest
 
 
-def test_workers_that_finish_together_leave_with_the_average() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await train_apart(mesh, 4)
-        await mesh.seal(0)
-        await mesh.connect(1)
+async def test_workers_that_finish_together_leave_with_the_average(mesh: Mesh) -> None:
+    await train_apart(mesh, 4)
+    await mesh.seal(0)
+    await mesh.connect(1)
 
-        async def finish(number: int) -> dict[int, int]:
-            await mesh.nodes[number].finish_training(wait_for_others=True)
-            shares = count_shares(mesh, number)
-            await mesh.stop(number)
-            return shares
+    async def finish(number: int) -> dict[int, int]:
+        await mesh.nodes[number].finish_training(wait_for_others=True)
+        shares = count_shares(mesh, number)
+        await mesh.stop(number)
+        return shares
 
-        async with asyncio.timeout(60.0):
-            assert await asyncio.gather(finish(0), finish(1)) == 2 * [{FULL_SHARE: 1, HALF: 8}]
-
-    run_in_mesh("gossip", scenario)
+    async with asyncio.timeout(60.0):
+        assert await asyncio.gather(finish(0), finish(1)) == 2 * [{FULL_SHARE: 1, HALF: 8}]

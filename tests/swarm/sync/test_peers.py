@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from pathlib import Path
 
 import pytest
 
@@ -15,18 +14,9 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.peers import MAX_PEERS, PeerTable
 from spikemesh.swarm.transport import PeerAddress
-from testbed.simulator.cluster import Cluster, get_digests, run_in_cluster
+from testbed.simulator.cluster import Cluster, get_digests
 from testbed.simulator.fixtures import make_identity, make_update
-
-
-class FakeClock:
-    now_s = 0.0
-
-    def monotonic_s(self) -> float:
-        return self.now_s
-
-    async def sleep(self, duration_s: float) -> None:
-        raise NotImplementedError
+from tests.swarm.node.test_events import FakeClock
 
 
 def peer(number: int) -> PeerAddress:
@@ -99,62 +89,53 @@ def test_redial_rate_follows_the_fraction_of_lost_peers() -> None:
 
 
 @pytest.mark.long
-def test_nodes_converge_within_three_periods_after_a_long_partition(tmp_path: Path) -> None:
+async def test_nodes_converge_within_three_periods_after_a_long_partition(cluster: Cluster) -> None:
     cut = False
 
     def link(sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
         left = {make_identity(1).id, make_identity(2).id}
         return None if cut and (sender in left) != (receiver in left) else 0.05
 
-    async def scenario(cluster: Cluster) -> None:
-        nonlocal cut
-        nodes: list[Node] = []
-        for number in range(1, 6):
-            nodes.append(await cluster.start(number, *nodes[:1]))
-        await cluster.wait_until(lambda: all(node.peers.num_reachable() == 4 for node in nodes), timeout_s=120)
-        for seq, duration_s in enumerate((600, 90, 90), 1):  # The time between retries peaks within 90 s.
-            cut = True
-            for number, node in enumerate(nodes, 1):
-                await node.publish(*make_update(number, seq))
-            await cluster.clock.sleep(duration_s)
-            assert get_digests(nodes[0]) != get_digests(nodes[2])
-            cut = False
-            await cluster.wait_until_equal(*nodes, timeout_s=3 * GossipConfig().period_s)
-
-    run_in_cluster(tmp_path, scenario, link=link)
+    cluster.network.link = link
+    nodes: list[Node] = []
+    for number in range(1, 6):
+        nodes.append(await cluster.start(number, *nodes[:1]))
+    await cluster.wait_until(lambda: all(node.peers.num_reachable() == 4 for node in nodes), timeout_s=120)
+    for seq, duration_s in enumerate((600, 90, 90), 1):  # The time between retries peaks within 90 s.
+        cut = True
+        for number, node in enumerate(nodes, 1):
+            await node.publish(*make_update(number, seq))
+        await cluster.clock.sleep(duration_s)
+        assert get_digests(nodes[0]) != get_digests(nodes[2])
+        cut = False
+        await cluster.wait_until_equal(*nodes, timeout_s=3 * GossipConfig().period_s)
 
 
-def test_busy_peer_stays_reachable(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2, first)
-        await cluster.wait_until(lambda: first.peers.num_reachable() == second.peers.num_reachable() == 1, timeout_s=10)
-        handle_sync = second.gossip.handle_sync
-        second.gossip.handle_sync = lambda *_: asyncio.sleep(0, Refusal(reason="busy", text="later"))  # type: ignore[method-assign]
-        record, delta = make_update(1, 1)
-        first.ledger.insert([record], {record.body.delta_hash: delta})
-        entry = first.peers.get(second.id)
-        assert entry is not None
-        await first.gossip.exchange(entry)
-        assert entry.is_reachable and not len(second.ledger.records)
-        second.gossip.handle_sync = handle_sync  # type: ignore[method-assign]
-        await cluster.wait_until_equal(first, second)
-
-    run_in_cluster(tmp_path, scenario)
+async def test_busy_peer_stays_reachable(cluster: Cluster) -> None:
+    first = await cluster.start(1)
+    second = await cluster.start(2, first)
+    await cluster.wait_until(lambda: first.peers.num_reachable() == second.peers.num_reachable() == 1, timeout_s=10)
+    handle_sync = second.gossip.handle_sync
+    second.gossip.handle_sync = lambda *_: asyncio.sleep(0, Refusal(reason="busy", text="later"))  # type: ignore[method-assign]
+    record, delta = make_update(1, 1)
+    first.ledger.insert([record], {record.body.delta_hash: delta})
+    entry = first.peers.get(second.id)
+    assert entry is not None
+    await first.gossip.exchange(entry)
+    assert entry.is_reachable and not len(second.ledger.records)
+    second.gossip.handle_sync = handle_sync  # type: ignore[method-assign]
+    await cluster.wait_until_equal(first, second)
 
 
-def test_exchange_greets_a_new_peer_first(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        first = await cluster.start(1)
-        second = await cluster.start(2)
-        first.peers.add(second.transport.address)
-        message = make_push(first.ledger.replica)
-        refused = decode_message(await second.handler(first.id, encode_message(message)))
-        assert isinstance(refused, Refusal) and refused.reason == "unknown peer"
-        peer = first.peers.get(second.id)
-        assert peer is not None
-        await first.publish(*make_update(1, 1))
-        await first.gossip.exchange(peer)
-        await cluster.wait_until_equal(first, second, timeout_s=1.0)
-
-    run_in_cluster(tmp_path, scenario)
+async def test_exchange_greets_a_new_peer_first(cluster: Cluster) -> None:
+    first = await cluster.start(1)
+    second = await cluster.start(2)
+    first.peers.add(second.transport.address)
+    message = make_push(first.ledger.replica)
+    refused = decode_message(await second.handler(first.id, encode_message(message)))
+    assert isinstance(refused, Refusal) and refused.reason == "unknown peer"
+    peer = first.peers.get(second.id)
+    assert peer is not None
+    await first.publish(*make_update(1, 1))
+    await first.gossip.exchange(peer)
+    await cluster.wait_until_equal(first, second, timeout_s=1.0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,7 +19,6 @@ from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.relaying import compute_patience_s
 from spikemesh.swarm.sync.uploads import FIRST_ALLOWANCE_BYTES, MAX_DRAIN_S, NUM_PERMITS, TURN_S, Uploads
 from spikemesh.swarm.transport import list_evictable
-from testbed.simulator import run_in_virtual_time
 from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import GENESIS, make_update, peer_id
 from testbed.simulator.guests import PUBLIC_GENESIS
@@ -32,9 +31,15 @@ from testbed.simulator.public_swarm import (
     PublicSwarm,
     scale_limits,
 )
-from tests.swarm.hostile.test_followers import rewrite_replies
+from tests.swarm.hostile.attacks import rewrite_replies
 
 BUSY = Refusal(reason="busy", text="")
+
+
+@pytest.fixture
+def scaled_limits() -> Iterator[None]:
+    with scale_limits():
+        yield
 
 
 class Server:
@@ -112,56 +117,50 @@ def test_guest_uploads_as_much_as_it_downloads_unless_it_is_urgent() -> None:
     assert server.admit(1, is_urgent=True)
 
 
-def test_own_update_is_always_sent_and_uses_up_the_allowance(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.genesis(PUBLIC_GENESIS)
+async def test_own_update_is_always_sent_and_uses_up_the_allowance(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("spikemesh.swarm.sync.uploads.FIRST_ALLOWANCE_BYTES", 2 * PART_BYTES)
     pool = bytes(PART_BYTES)
+    guest = await cluster.start(1, invite=None)
+    guest.ledger.store.blobs.put_verified(blake3(pool).digest(), pool)
+    record, delta = make_update(1, 1, delta=b"x" * PART_BYTES, invite=None, run_id=cluster.run_id)
+    await guest.submitter.add(record, delta)
 
-    async def scenario() -> None:
-        async with Cluster(None, genesis=PUBLIC_GENESIS) as cluster:
-            guest = await cluster.start(1, invite=None)
-            guest.ledger.store.blobs.put_verified(blake3(pool).digest(), pool)
-            record, delta = make_update(1, 1, delta=b"x" * PART_BYTES, invite=None, run_id=cluster.run_id)
-            await guest.submitter.add(record, delta)
+    async def is_served(key: bytes, blob: bytes) -> bool:
+        request = GetBlob(hash=blake3(blob).digest(), offset=0, length=len(blob))
+        return isinstance(await guest.handler._answer(key, request), BlobPart)
 
-            async def is_served(key: bytes, blob: bytes) -> bool:
-                request = GetBlob(hash=blake3(blob).digest(), offset=0, length=len(blob))
-                return isinstance(await guest.handler._answer(key, request), BlobPart)
-
-            assert await is_served(peer_id(2), pool)
-            assert await is_served(cluster.genesis.founder, delta)
-            assert not await is_served(peer_id(2), pool)
-            assert await is_served(cluster.genesis.founder, delta)
-
-    run_in_virtual_time(scenario())
+    assert await is_served(peer_id(2), pool)
+    assert await is_served(cluster.genesis.founder, delta)
+    assert not await is_served(peer_id(2), pool)
+    assert await is_served(cluster.genesis.founder, delta)
 
 
 @pytest.mark.long
-def test_guests_with_slow_uplinks_send_less_and_count_in_every_round(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("scaled_limits")
+async def test_guests_with_slow_uplinks_send_less_and_count_in_every_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """The sizes and times are those of `10b`, whose whole update would take 25 minutes at 0.5 Mbit/s.
 
     The sealers have too few permits to download from one slow guest after another.
     """
     monkeypatch.setattr("spikemesh.swarm.roles.guest_queue.MAX_ESTABLISHED_DOWNLOADS", 1)
     monkeypatch.setattr("spikemesh.swarm.roles.guest_queue.MAX_NEW_DOWNLOADS", 1)
-
-    async def scenario() -> None:
-        async with PublicSwarm(gossip=GossipConfig(period_s=30.0), num_chunks=50) as swarm:
-            await swarm.add_guests(16)
-            fast, slow, *slowest = swarm.guests
-            swarm.network.transports[slow.node.id].upload_bytes_per_s = 1e6 / 8
-            for guest in slowest:
-                swarm.network.transports[guest.node.id].upload_bytes_per_s = 0.5e6 / 8
-            await asyncio.sleep(4 * ROUND_S)  # A first update misses its batch, and three establish a key.
-            before = swarm.sealers[0].ledger.records.counts
-            await asyncio.sleep(3 * ROUND_S)
-            after = swarm.sealers[0].ledger.records.counts
-            assert {after[guest.node.id] - before[guest.node.id] for guest in swarm.guests} == {3}
-            assert swarm.worst_lag_s < ROUND_S
-            sizes = [guest.node.ledger.outbox.newest.body.delta_bytes for guest in (slowest[0], slow, fast)]
-            assert sizes[0] < sizes[1] < sizes[2] == Selection().count_bytes(NUM_COORDINATES)
-
-    with scale_limits():
-        run_in_virtual_time(scenario())
+    async with PublicSwarm(gossip=GossipConfig(period_s=30.0), num_chunks=50) as swarm:
+        await swarm.add_guests(16)
+        fast, slow, *slowest = swarm.guests
+        swarm.network.transports[slow.node.id].upload_bytes_per_s = 1e6 / 8
+        for guest in slowest:
+            swarm.network.transports[guest.node.id].upload_bytes_per_s = 0.5e6 / 8
+        await asyncio.sleep(4 * ROUND_S)  # A first update misses its batch, and three establish a key.
+        before = swarm.sealers[0].ledger.records.counts
+        await asyncio.sleep(3 * ROUND_S)
+        after = swarm.sealers[0].ledger.records.counts
+        assert {after[guest.node.id] - before[guest.node.id] for guest in swarm.guests} == {3}
+        assert swarm.worst_lag_s < ROUND_S
+        sizes = [guest.node.ledger.outbox.newest.body.delta_bytes for guest in (slowest[0], slow, fast)]
+        assert sizes[0] < sizes[1] < sizes[2] == Selection().count_bytes(NUM_COORDINATES)
 
 
 @pytest.mark.parametrize(
@@ -174,95 +173,81 @@ def test_full_table_protects_members_and_then_established_guests(peers: str, evi
 
 
 @pytest.mark.parametrize("is_public", [True, False])
-def test_only_non_members_of_a_public_run_are_limited(is_public: bool) -> None:
+async def test_only_non_members_of_a_public_run_are_limited(is_public: bool) -> None:
     blob = bytes(PART_BYTES)
     request = GetBlob(hash=blake3(blob).digest(), offset=0, length=len(blob))
-
-    async def scenario() -> None:
-        async with Cluster(None, genesis=PUBLIC_GENESIS if is_public else GENESIS) as cluster:
-            node = await cluster.start(1)
-            node.ledger.store.blobs.put_verified(request.hash, blob)
-            replies = [await node.handler._answer(bytes([number]) * 32, request) for number in range(5)]
-            assert sum(isinstance(reply, BlobPart) for reply in replies) == (NUM_PERMITS if is_public else 5)
-            assert isinstance(await node.handler._answer(cluster.genesis.founder, request), BlobPart)
-
-    run_in_virtual_time(scenario())
+    async with Cluster(None, genesis=PUBLIC_GENESIS if is_public else GENESIS) as cluster:
+        node = await cluster.start(1)
+        node.ledger.store.blobs.put_verified(request.hash, blob)
+        replies = [await node.handler._answer(bytes([number]) * 32, request) for number in range(5)]
+        assert sum(isinstance(reply, BlobPart) for reply in replies) == (NUM_PERMITS if is_public else 5)
+        assert isinstance(await node.handler._answer(cluster.genesis.founder, request), BlobPart)
 
 
 @pytest.mark.parametrize("num_bytes", [100_000, 3 * PART_BYTES])
-def test_guest_finds_another_guest_while_the_sealer_is_busy(num_bytes: int) -> None:
+@pytest.mark.genesis(PUBLIC_GENESIS)
+async def test_guest_finds_another_guest_while_the_sealer_is_busy(cluster: Cluster, num_bytes: int) -> None:
     blob = random.Random(0).randbytes(num_bytes)
     digest = blake3(blob).digest()
 
     def refuse(request: Message, reply: Message) -> Message:
         return BUSY if isinstance(request, GetBlob) and isinstance(reply, BlobPart) else reply
 
-    async def scenario() -> None:
-        async with Cluster(None, genesis=PUBLIC_GENESIS) as cluster:
-            sealer = await cluster.start(0, prepare=rewrite_replies(refuse))
-            sealer.ledger.store.blobs.put_verified(digest, blob)
-            other = await cluster.start(1, sealer, invite=None)
-            guest = await cluster.start(2, sealer, invite=None)
-            downloader = guest.context.downloader
-            sources = [sealer.transport.address]
+    sealer = await cluster.start(0, prepare=rewrite_replies(refuse))
+    sealer.ledger.store.blobs.put_verified(digest, blob)
+    other = await cluster.start(1, sealer, invite=None)
+    guest = await cluster.start(2, sealer, invite=None)
+    downloader = guest.context.downloader
+    sources = [sealer.transport.address]
 
-            # A blob that nobody has fails at once, and one that only a busy sealer has fails differently.
-            with pytest.raises(PeerUnreachable) as missing:
-                await asyncio.wait_for(downloader.download(bytes(32), num_bytes, sources), 1)
-            assert not isinstance(missing.value, PeerRefused)
-            with pytest.raises(PeerRefused):
-                await downloader.download(digest, num_bytes, sources)
+    # A blob that nobody has fails at once, and one that only a busy sealer has fails differently.
+    with pytest.raises(PeerUnreachable) as missing:
+        await asyncio.wait_for(downloader.download(bytes(32), num_bytes, sources), 1)
+    assert not isinstance(missing.value, PeerRefused)
+    with pytest.raises(PeerRefused):
+        await downloader.download(digest, num_bytes, sources)
 
-            download = asyncio.ensure_future(downloader.download(digest, num_bytes, sources))
-            await asyncio.sleep(compute_patience_s(num_bytes) / 8)
-            other.ledger.store.blobs.put_verified(digest, blob)
-            assert bytes(await download) == blob
-
-    run_in_virtual_time(scenario())
+    download = asyncio.ensure_future(downloader.download(digest, num_bytes, sources))
+    await asyncio.sleep(compute_patience_s(num_bytes) / 8)
+    other.ledger.store.blobs.put_verified(digest, blob)
+    assert bytes(await download) == blob
 
 
-def test_guest_waits_for_a_busy_delta_instead_of_downloading_the_chunks() -> None:
-    async def scenario() -> None:
-        refused = set[bytes]()
+@pytest.mark.genesis(PUBLIC_GENESIS)
+async def test_guest_waits_for_a_busy_delta_instead_of_downloading_the_chunks(cluster: Cluster) -> None:
+    refused = set[bytes]()
 
-        def refuse(request: Message, reply: Message) -> Message:
-            return BUSY if isinstance(request, GetBlob) and request.hash in refused else reply
+    def refuse(request: Message, reply: Message) -> Message:
+        return BUSY if isinstance(request, GetBlob) and request.hash in refused else reply
 
-        async with Cluster(None, genesis=PUBLIC_GENESIS) as cluster:
-            sealer = await cluster.start(0, prepare=rewrite_replies(refuse))
-            guest = await cluster.start(1, sealer, invite=None)
-            record, delta = make_update(0, 1, invite=None, run_id=cluster.run_id)
-            refused.add(record.body.delta_hash)
-            await sealer.publish(record, delta)
-            assert await sealer.sealer.seal()
-            await asyncio.sleep(60)
-            refused.clear()
-            await cluster.wait_until_equal(sealer, guest)
-            assert not guest.catch_up.started_from_snapshot
-
-    run_in_virtual_time(scenario())
+    sealer = await cluster.start(0, prepare=rewrite_replies(refuse))
+    guest = await cluster.start(1, sealer, invite=None)
+    record, delta = make_update(0, 1, invite=None, run_id=cluster.run_id)
+    refused.add(record.body.delta_hash)
+    await sealer.publish(record, delta)
+    assert await sealer.sealer.seal()
+    await asyncio.sleep(60)
+    refused.clear()
+    await cluster.wait_until_equal(sealer, guest)
+    assert not guest.catch_up.started_from_snapshot
 
 
 @pytest.mark.long
-def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -> None:
+@pytest.mark.usefixtures("scaled_limits")
+async def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -> None:
     """The sizes and times are those of `10b`, but the model has only a few chunks."""
+    async with PublicSwarm(gossip=GossipConfig(period_s=30.0), num_chunks=50) as swarm:
+        await swarm.add_guests(20)
+        for misconduct in MISCONDUCTS:
+            await swarm.start_node(prepare=misbehave(misconduct))
+        swarm.spawn(hold_permit(swarm, swarm.sealers[0].transport.address))
+        await asyncio.wait_for(swarm.seal_after_next_pool(), 3 * ROUND_S)
+        assert await asyncio.wait_for(swarm.time_newcomer(), 3 * ROUND_S)
 
-    async def scenario() -> None:
-        async with PublicSwarm(gossip=GossipConfig(period_s=30.0), num_chunks=50) as swarm:
-            await swarm.add_guests(20)
-            for misconduct in MISCONDUCTS:
-                await swarm.start_node(prepare=misbehave(misconduct))
-            swarm.spawn(hold_permit(swarm, swarm.sealers[0].transport.address))
-            await asyncio.wait_for(swarm.seal_after_next_pool(), 3 * ROUND_S)
-            assert await asyncio.wait_for(swarm.time_newcomer(), 3 * ROUND_S)
-
-            assert swarm.worst_lag_s < ROUND_S / 2
-            assert swarm.num_snapshots == 1
-            transports = [swarm.network.transports[guest.node.id] for guest in swarm.guests]
-            downloads = [transport.received_bytes["blob"] for transport in transports]
-            pool_bytes = estimate_delta_bytes(NUM_PARAMETERS, compute_pool_fraction(NUM_SEALERS))
-            assert max(downloads) < 1.25 * swarm.num_pools * pool_bytes
-            assert sum(transport.sent_bytes["blob"] for transport in transports) > sum(downloads) / 2
-
-    with scale_limits():
-        run_in_virtual_time(scenario())
+        assert swarm.worst_lag_s < ROUND_S / 2
+        assert swarm.num_snapshots == 1
+        transports = [swarm.network.transports[guest.node.id] for guest in swarm.guests]
+        downloads = [transport.received_bytes["blob"] for transport in transports]
+        pool_bytes = estimate_delta_bytes(NUM_PARAMETERS, compute_pool_fraction(NUM_SEALERS))
+        assert max(downloads) < 1.25 * swarm.num_pools * pool_bytes
+        assert sum(transport.sent_bytes["blob"] for transport in transports) > sum(downloads) / 2

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from typing import Any
 
 import pytest
 from blake3 import blake3
@@ -15,7 +14,6 @@ from spikemesh.swarm.codec import (
     PART_BYTES,
     BlobPart,
     GenesisReply,
-    GetBlob,
     Refusal,
     compute_run_id,
     decode_message,
@@ -39,52 +37,24 @@ PEERS = [PeerAddress(id=bytes([number]) * 32) for number in range(8)]
 BLOBS = {blake3(blob).digest(): blob for blob in (bytes([number]) * DELTA_BYTES for number in range(8))}
 
 
-class SlowTransport:
-    """A transport whose requests share one slow link equally. Every peer has every blob."""
-
-    def __init__(self) -> None:
-        self._remaining_bytes = dict[asyncio.Future[None], float]()
-
-    async def run(self, step_s: float = 0.05) -> None:
-        while True:
-            await asyncio.sleep(step_s)
-            for request in [*self._remaining_bytes]:
-                self._remaining_bytes[request] -= BYTES_PER_S * step_s / len(self._remaining_bytes)
-            for request in [request for request, remaining in self._remaining_bytes.items() if remaining <= 0]:
-                del self._remaining_bytes[request]
-                request.set_result(None)
-
-    async def request(self, _peer: PeerAddress, data: bytes, *, timeout_s: float, max_reply_bytes: int) -> bytes:
-        message = decode_message(data)
-        assert isinstance(message, GetBlob) and message.length < max_reply_bytes
-        finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._remaining_bytes[finished] = message.length
-        try:
-            async with asyncio.timeout(timeout_s):
-                await finished
-        except TimeoutError as error:
-            raise PeerUnreachable("timed out") from error
-        finally:
-            self._remaining_bytes.pop(finished, None)
-        return encode_message(BlobPart(data=BLOBS[message.hash], total_bytes=DELTA_BYTES))
-
-
 @pytest.mark.parametrize("num_at_once", [1, 8])
-def test_deltas_download_over_a_slow_link(num_at_once: int) -> None:
-    async def scenario() -> None:
-        transport: Any = SlowTransport()
-        running = asyncio.create_task(transport.run())
-        downlink = Downlink()
-        for _ in range(2):  # The second pass uses the speed measured in the first.
-            digests = [*BLOBS][:num_at_once]
-            fetches = [fetch_blob(transport, PEERS[:5], digest, DELTA_BYTES, downlink=downlink) for digest in digests]
-            assert await asyncio.gather(*fetches) == [BLOBS[digest] for digest in digests]
-        running.cancel()
+async def test_deltas_download_over_a_slow_link(num_at_once: int) -> None:
+    async def serve(_peer: bytes, request: bytes) -> bytes:
+        return encode_message(BlobPart(data=BLOBS[decode_message(request).hash], total_bytes=DELTA_BYTES))
 
-    run_in_virtual_time(scenario())
+    network = LimitedNetwork(bytes_per_s=1e7, rng=random.Random(0))
+    for peer in PEERS:
+        await LimitedTransport(network, peer.id).start(serve)
+    transport = network.transports[PEERS[-1].id]
+    transport.download_bytes_per_s = BYTES_PER_S
+    downlink = Downlink()
+    for _ in range(2):  # The second pass uses the speed measured in the first.
+        digests = [*BLOBS][:num_at_once]
+        fetches = [fetch_blob(transport, PEERS[:5], digest, DELTA_BYTES, downlink=downlink) for digest in digests]
+        assert await asyncio.gather(*fetches) == [BLOBS[digest] for digest in digests]
 
 
-def test_genesis_with_a_large_tokenizer_arrives_at_the_floor_rate() -> None:
+async def test_genesis_with_a_large_tokenizer_arrives_at_the_floor_rate() -> None:
     genesis = replace(GENESIS, model_files=bytes(3 << 20))
 
     async def stay_silent(_peer: bytes, _request: bytes) -> bytes:
@@ -95,17 +65,14 @@ def test_genesis_with_a_large_tokenizer_arrives_at_the_floor_rate() -> None:
             return encode_message(Refusal(reason="run", text="another run"))
         return encode_message(GenesisReply(data=encode_genesis(genesis)))
 
-    async def scenario() -> None:
-        network = LimitedNetwork(bytes_per_s=FLOOR_BYTES_PER_S, rng=random.Random(0))
-        receiver = LimitedTransport(network, PEERS[0].id)
-        await receiver.start(serve)
-        await LimitedTransport(network, PEERS[1].id).start(serve)
-        assert await fetch_genesis(receiver, PEERS[1], compute_run_id(genesis)) == genesis
-        await LimitedTransport(network, PEERS[2].id).start(stay_silent)
-        with pytest.raises(PeerUnreachable, match="within 10 s"):
-            await fetch_genesis(receiver, PEERS[2], compute_run_id(genesis))
-
-    run_in_virtual_time(scenario())
+    network = LimitedNetwork(bytes_per_s=FLOOR_BYTES_PER_S, rng=random.Random(0))
+    receiver = LimitedTransport(network, PEERS[0].id)
+    await receiver.start(serve)
+    await LimitedTransport(network, PEERS[1].id).start(serve)
+    assert await fetch_genesis(receiver, PEERS[1], compute_run_id(genesis)) == genesis
+    await LimitedTransport(network, PEERS[2].id).start(stay_silent)
+    with pytest.raises(PeerUnreachable, match="within 10 s"):
+        await fetch_genesis(receiver, PEERS[2], compute_run_id(genesis))
 
 
 async def download(rates_bytes_per_s: list[float], *, num_at_once: int = 1, is_guest: bool = False) -> float:

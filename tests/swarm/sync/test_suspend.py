@@ -24,9 +24,8 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.transport.bucket import Bucket
-from testbed.simulator import run_in_virtual_time
 from testbed.simulator.clock import VirtualTimeLoop
-from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import make_update
 
 NIGHT_S = 8 * 3600.0
@@ -68,54 +67,46 @@ def fake_time(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
     return fake_time
 
 
-def test_overdue_timer_fires_soon_after_resume(fake_time: SuspendableTime) -> None:
-    async def scenario() -> None:
-        waiting = asyncio.ensure_future(SystemClock().sleep(NIGHT_S + 100.0))
-        await asyncio.sleep(100.0)
-        assert not waiting.done()
-        fake_time.suspend(NIGHT_S)
-        await asyncio.wait_for(waiting, SOON_S)
-
-    run_in_virtual_time(scenario())
+async def test_overdue_timer_fires_soon_after_resume(fake_time: SuspendableTime) -> None:
+    waiting = asyncio.ensure_future(SystemClock().sleep(NIGHT_S + 100.0))
+    await asyncio.sleep(100.0)
+    assert not waiting.done()
+    fake_time.suspend(NIGHT_S)
+    await asyncio.wait_for(waiting, SOON_S)
 
 
-def test_time_limit_includes_suspended_time(fake_time: SuspendableTime) -> None:
-
-    async def scenario() -> None:
-        clock = SystemClock()
-        arguments: dict[str, Any] = dict.fromkeys(field.name for field in fields(NodeSession))
-        arguments |= {"node": SimpleNamespace(clock=clock), "deadline_s": clock.boottime_s() + NIGHT_S}
-        session = NodeSession(**arguments)
-        time_limit = asyncio.ensure_future(_enforce_time_limit(session))
-        await asyncio.sleep(100.0)
-        assert session.exit_in_s == NIGHT_S - 100.0
-        fake_time.suspend(NIGHT_S)
-        with pytest.raises(TimeLimit):
-            await asyncio.wait_for(time_limit, SOON_S)
-
-    run_in_virtual_time(scenario())
+async def test_time_limit_includes_suspended_time(fake_time: SuspendableTime) -> None:
+    clock = SystemClock()
+    arguments: dict[str, Any] = dict.fromkeys(field.name for field in fields(NodeSession))
+    arguments |= {"node": SimpleNamespace(clock=clock), "deadline_s": clock.boottime_s() + NIGHT_S}
+    session = NodeSession(**arguments)
+    time_limit = asyncio.ensure_future(_enforce_time_limit(session))
+    await asyncio.sleep(100.0)
+    assert session.exit_in_s == NIGHT_S - 100.0
+    fake_time.suspend(NIGHT_S)
+    with pytest.raises(TimeLimit):
+        await asyncio.wait_for(time_limit, SOON_S)
 
 
 @pytest.mark.long
-def test_gossip_and_bucket_sync_soon_after_resume(fake_time: SuspendableTime, tmp_path: Path) -> None:
+async def test_gossip_and_bucket_sync_soon_after_resume(
+    cluster: Cluster, fake_time: SuspendableTime, tmp_path: Path
+) -> None:
     def with_bucket(node: Node) -> None:
         client = BucketClient(Bucket(str(tmp_path / "bucket")), run_inline)
         config = BucketConfig(period_s=5.0, max_period_s=160.0)
         node.add_bucket(BucketBackend(client=client, context=node.context, rng=random.Random(1), config=config))
 
-    async def scenario(cluster: Cluster) -> None:
-        cluster.clock = SystemClock()  # type: ignore[assignment]
-        first = await cluster.start(1, prepare=with_bucket)
-        peer = await cluster.start(2, first)
-        bucket_only = await cluster.start(3, prepare=with_bucket)
-        await asyncio.sleep(600.0)  # Let the polling interval grow to its maximum.
-        await first.publish(*make_update(1, 1))
-        fake_time.suspend(NIGHT_S)
-        await peer.publish(*make_update(2, 1))
-        await cluster.wait_until_equal(first, peer, timeout_s=SOON_S)
-        await cluster.wait_until(lambda: len(bucket_only.ledger.records) >= 1, timeout_s=SOON_S)
-
-    run_in_cluster(tmp_path, scenario)
+    cluster.clock = SystemClock()  # type: ignore[assignment]
+    first = await cluster.start(1, prepare=with_bucket)
+    peer = await cluster.start(2, first)
+    bucket_only = await cluster.start(3, prepare=with_bucket)
+    await asyncio.sleep(600.0)  # Let the polling interval grow to its maximum.
+    await first.publish(*make_update(1, 1))
+    fake_time.suspend(NIGHT_S)
+    await peer.publish(*make_update(2, 1))
+    await cluster.wait_until_equal(first, peer, timeout_s=SOON_S)
+    await cluster.wait_until(lambda: len(bucket_only.ledger.records) >= 1, timeout_s=SOON_S)
 
 
 def test_suspend_does_not_skew_throughput() -> None:
