@@ -5,7 +5,6 @@ The run and the nodes have their default options, apart from those that let all 
 
 from __future__ import annotations
 
-import json
 import subprocess
 import sys
 import time
@@ -69,8 +68,8 @@ def start_together(swarm: LocalSwarm, sealers: list[NodeProcess], guests: list[N
     founder.start(str(founder.folder.path))
     public_ticket = founder.wait_for_ticket()
     for sealer in others:
-        invite = run_command("admin invite", founder.folder.path, sealer.folder.path.name, "--json")
-        sealer.start(json.loads(invite)["ticket"])
+        invite = run_command("admin invite", founder.folder.path, sealer.folder.path.name)
+        sealer.start(invite.strip())
     for guest in guests:
         guest.start(public_ticket)
     wait_until(swarm, sealers, lambda _: True)

@@ -105,7 +105,7 @@ VALID_VALUES = {
 """Valid values by parameter name, which let a command get past one option and reach the others."""
 
 
-PARAMETER_TYPES = {"int", "float", "choice", "path", "file", "directory", "str", "boolean"}
+PARAMETER_TYPES = {"int", "float", "choice", "path", "directory", "str", "boolean"}
 
 
 class CommandLine(NamedTuple):

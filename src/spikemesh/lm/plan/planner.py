@@ -33,6 +33,7 @@ from spikemesh.lm.plan.speedups import count_needed_rounds, count_useful_workers
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.train.config import SMALL_MODEL_PARAMETERS
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import MAX_HOST_BYTES, VALUE_BYTES, Footprint
 from spikemesh.run.costs.usage import DAY_S
 from spikemesh.swarm.codec import max_delta_bytes
@@ -91,7 +92,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     dataset: DatasetEstimate | None = None
     tokens_per_s: float | None = None
     bytes_per_token: float | None = None
-    keep_gb: float
+    keep_gb: float = NodeConfig().keep_gb
     restore_gb: float = 0.0
     is_public: bool = False
     num_sealers: int = 1

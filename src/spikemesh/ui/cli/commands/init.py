@@ -16,7 +16,6 @@ from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides,
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name, parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
-from spikemesh.ui.cli.commands.site import print_gaps
 from spikemesh.ui.cli.options import (
     ACCEPT_DATA_OPTION,
     BUCKET_HELP,
@@ -159,6 +158,7 @@ def init(
     from spikemesh.diloco.attached_run import is_attached_source
     from spikemesh.models.new_run import RunRequest, create_requested_run
     from spikemesh.run.restore.points import get_run_folder
+    from spikemesh.ui.cli.commands.site import print_gaps
     from spikemesh.ui.site.folder import SiteRequest, create_site, prepare_site
     from spikemesh.utils.files.hub import check_dataset_exists, join_locations
 
