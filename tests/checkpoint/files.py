@@ -49,6 +49,11 @@ def write_safetensors(path: Path, tensors: Tensors, metadata: Mapping[str, str] 
     return path
 
 
+def write(folder: Path, **inputs: Tensors) -> list[Path]:
+    """Write one safetensors file per keyword, which is the file's stem."""
+    return [write_safetensors(folder / f"{name}.safetensors", tensors) for name, tensors in inputs.items()]
+
+
 def read_safetensors(path: Path) -> dict[str, Raw]:
     """Parse a safetensors file independently of the reader under test."""
     data = path.read_bytes()

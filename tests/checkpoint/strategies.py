@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ SHAPES: Sequence[tuple[int, ...]] = [(), (0,), (1,), (3, 0), (2, 3), (8,), (11,)
 WEIGHTS = [Fraction(1), Fraction(2), Fraction(1, 2), Fraction("0.3"), Fraction("0.7"), Fraction(1, 3)]
 
 
+@cache
 def list_edge_case_bits(element: str, *, huge: bool) -> list[int]:
     """Return edge-case bit patterns: both zeros, extreme subnormal and normal values, and pairs that cancel."""
     float_format = FORMATS[element]

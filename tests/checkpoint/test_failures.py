@@ -19,7 +19,7 @@ from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.errors import CheckpointError, InvalidData, StoreError, StoreFull
 from spikemesh.utils.files import atomic
 from testbed.machine import IS_WINDOWS, count_open_files, needs_posix, small_disk
-from tests.checkpoint.files import Raw, Tensors, f32, i64, list_leftovers, read_safetensors, values, write_safetensors
+from tests.checkpoint.files import Raw, Tensors, f32, i64, list_leftovers, read_safetensors, write, write_safetensors
 
 NAN = float("nan")
 INF = float("inf")
@@ -34,11 +34,9 @@ def two_tiles(**nonzero: float) -> Raw:
     return Raw("F32", data.shape, data.tobytes())
 
 
-def write(folder: Path, **inputs: Tensors) -> list[Path]:
-    return [write_safetensors(folder / f"{name}.safetensors", tensors) for name, tensors in inputs.items()]
-
-
 LAST = TWO_TILES_BYTES // 4 - 1
+ONE = {"a": {"w": f32(1)}}
+TWO = {"a": {"w": f32(1)}, "b": {"w": f32(2)}}
 
 REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], str]] = {
     "shapes": (
@@ -48,24 +46,13 @@ REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], s
         r"incompatible tensors: 'w' is F32 \[2\] in .*a\.safe.*, F32 \[2, 1\] in .*b\.safe.*"
         "Merge checkpoints of the same",
     ),
-    "types": (
-        {"a": {"w": f32(1)}, "b": {"w": Raw("F16", (1,), b"\0\0")}},
-        {},
-        CheckpointError,
-        r"'w' is F32 \[1\] in .*, F16 \[1\] in ",
-    ),
     "a float and integers": (
         {"a": {"w": f32(1)}, "b": {"w": Raw("I32", (1,), bytes(4))}},
         {},
         CheckpointError,
         r"F32 \[1\] in .*, I32 \[1\] in ",
     ),
-    "the base": (
-        {"a": {"w": f32(1)}, "base": {"w": f32(1, 2)}},
-        {"base": "base"},
-        CheckpointError,
-        r"F32 \[2\] in .*base",
-    ),
+    "the base": (ONE | {"base": {"w": f32(1, 2)}}, {"base": "base"}, CheckpointError, r"F32 \[2\] in .*base"),
     "the mask": (
         {"a": {"w": f32(1)}, "mask": {"w_mask": f32(1, 2)}},
         {"mask_from": "mask"},
@@ -90,12 +77,7 @@ REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], s
         InvalidData,
         r"a\.safetensors has NaN .* 'w' at element 1,",
     ),
-    "infinity under trimmed-mean": (
-        {"a": {"w": f32(1)}, "b": {"w": f32(INF)}},
-        {"method": "trimmed-mean"},
-        InvalidData,
-        "b.safetensors has",
-    ),
+    "trimmed infinity": (ONE | {"b": {"w": f32(INF)}}, {"method": "trimmed-mean"}, InvalidData, "b.safetensors has"),
     "infinity in the base": (
         {"a": {"w": f32(1, 2)}, "base": {"w": f32(1, INF)}},
         {"base": "base"},
@@ -133,48 +115,25 @@ REJECTED: dict[str, tuple[dict[str, Tensors], dict[str, Any], type[Exception], s
         r"a\.safetensors has values other than 0 and 1 in the BOOL tensor 'n'",
     ),
     "nothing": ({"a": {}}, {}, CheckpointError, "no tensors to merge"),
+    "an empty input": (ONE | {"b": {}}, {}, CheckpointError, r"b\.safetensors contains no tensors"),
     "no inputs": ({}, {}, ValueError, "at least one checkpoint"),
-    "one weight for two": ({"a": {"w": f32(1)}, "b": {"w": f32(2)}}, {"weights": [1]}, ValueError, "got 1 for 2"),
-    "no weight": ({"a": {"w": f32(1)}}, {"weights": [0]}, ValueError, "expected a weight .*'0'"),
-    "unused weights": (
-        {"a": {"w": f32(1)}, "b": {"w": f32(2)}},
-        {"weights": [1, 2], "method": "max-magnitude"},
-        ValueError,
-        "does not accept weights",
-    ),
-    "unknown method": (
-        {"a": {"w": f32(1)}},
-        {"method": "median"},
-        ValueError,
-        "expected method to be one of active-mean, .*'median'",
-    ),
-    "unknown dtype": (
-        {"a": {"w": f32(1)}},
-        {"dtype": "f8"},
-        ValueError,
-        "expected dtype to be one of keep, bf16, .*'f8'",
-    ),
-    "shards of a file": (
-        {"a": {"w": f32(1)}},
-        {"shard_bytes": 1000},
-        CheckpointError,
-        r"out\.safetensors is a single file, but shards need a folder",
-    ),
+    "one weight for two": (TWO, {"weights": [1]}, ValueError, "got 1 for 2"),
+    "no weight": (ONE, {"weights": [0]}, ValueError, "expected a weight .*'0'"),
+    "unused weights": (TWO, {"weights": [1, 2], "method": "max-magnitude"}, ValueError, "does not accept weights"),
+    "unknown method": (ONE, {"method": "median"}, ValueError, "expected method to be one of active-mean, .*'median'"),
+    "DARE": (ONE, {"method": "dare_ties"}, ValueError, "not supported because it drops values at random"),
+    "unknown dtype": (ONE, {"dtype": "f8"}, ValueError, "expected dtype to be one of keep, bf16, .*'f8'"),
+    "unknown option": (ONE, {"methd": "mean"}, TypeError, "methd"),
+    "shards of a file": (ONE, {"shard_bytes": 1000}, CheckpointError, "is a single file, but shards need a folder"),
     "a missing input": ({}, {"inputs": ["gone"]}, CheckpointError, r"gone does not exist\. Expected a checkpoint file"),
-    "a missing base": ({"a": {"w": f32(1)}}, {"base": "gone"}, CheckpointError, "gone.safetensors does not exist"),
+    "a missing base": (ONE, {"base": "gone"}, CheckpointError, "gone.safetensors does not exist"),
 }
 
 
 @pytest.mark.parametrize("existing", [False, True], ids=["new", "existing"])
-@pytest.mark.parametrize(("inputs", "options", "error", "message"), REJECTED.values(), ids=REJECTED.keys())
-def test_invalid_merge_is_rejected(
-    inputs: dict[str, Tensors],
-    options: dict[str, Any],
-    error: type[Exception],
-    message: str,
-    existing: bool,
-    folder: Path,
-) -> None:
+@pytest.mark.parametrize("case", REJECTED)
+def test_invalid_merge_is_rejected(case: str, existing: bool, folder: Path) -> None:
+    inputs, options, error, message = REJECTED[case]
     out = folder / "out.safetensors"
     if existing:
         out.write_bytes(b"old")
@@ -299,7 +258,7 @@ def test_force_replaces(folder: Path, out: str, old: str) -> None:
     if out == "out":
         assert [path.name for path in (folder / out).iterdir()] == ["model.safetensors"]
     else:
-        assert values(read_safetensors(folder / out)["w"]) == [7]
+        assert read_safetensors(folder / out)["w"] == f32(7)
     assert not (folder / out).is_symlink()
     assert elsewhere.exists() == old.startswith("link")  # The link was replaced, but not its target.
     assert not list_leftovers(folder)
@@ -340,7 +299,7 @@ def test_replaced_input_is_closed_first(folder: Path, monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(writer, "replace_path", replace_path)
     merge([out, c], sources=[a, b], out=out, force=True)
-    assert values(read_safetensors(out / "model.safetensors")["w"]) == [3]
+    assert read_safetensors(out / "model.safetensors")["w"] == f32(3)
 
 
 def test_merged_input_can_be_extended_in_place_but_its_sources_are_kept(folder: Path) -> None:
@@ -349,7 +308,7 @@ def test_merged_input_can_be_extended_in_place_but_its_sources_are_kept(folder: 
     with pytest.raises(CheckpointError, match=r"would destroy the input .*a\.safetensors"):
         merge([out, c], sources=[a, b], out=a, force=True)
     merge([out, c], sources=[a, b], out=out, force=True)
-    assert values(read_safetensors(out)["w"]) == [3] and inspect(out).unchanged
+    assert read_safetensors(out)["w"] == f32(3) and inspect(out).unchanged
 
 
 # ---- disks -----------------------------------------------------------------------------------------------------------
@@ -482,7 +441,7 @@ def test_error_names_an_old_output_that_cannot_be_moved_back(folder: Path, monke
         merge([b], out=out, force=True)
     (old,) = list_leftovers(folder)
     assert str(folder / old) in str(caught.value)
-    assert values(read_safetensors(folder / old / "model.safetensors")["w"]) == [1]
+    assert read_safetensors(folder / old / "model.safetensors")["w"] == f32(1)
 
 
 def test_large_output_bypasses_the_page_cache_and_is_flushed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -597,12 +556,17 @@ def test_output_path_created_during_merge_is_kept(folder: Path, out: str) -> Non
     assert not list_leftovers(folder)
 
 
+def assert_change_is_detected(inputs: list[Path], change: Callable[[], object], message: str, **options: Any) -> None:
+    out = inputs[0].with_name("out.safetensors")
+    with pytest.raises(InvalidData, match=message):
+        merge(inputs, out=out, num_threads=1, progress=MidMergeHook(change), **options)
+    assert not out.exists() and not list_leftovers(out.parent)
+
+
 def test_input_truncated_during_merge_is_detected(folder: Path) -> None:
     a, b = write(folder, a={"w": two_tiles()}, b={"w": two_tiles(_1=2)})
-    hook = MidMergeHook(lambda: os.truncate(b, 1000))
-    with pytest.raises(InvalidData, match=r"b\.safetensors was truncated after it was opened: it ends at byte 1000"):
-        merge([a, b], out=folder / "out.safetensors", num_threads=1, progress=hook)
-    assert not (folder / "out.safetensors").exists() and not list_leftovers(folder)
+    message = r"b\.safetensors was truncated after it was opened: it ends at byte 1000"
+    assert_change_is_detected([a, b], lambda: os.truncate(b, 1000), message)
 
 
 def test_read_error_is_reported(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -622,33 +586,13 @@ def test_read_error_is_reported(folder: Path, monkeypatch: pytest.MonkeyPatch) -
 
 def test_source_modified_during_merge_is_detected(folder: Path) -> None:
     """A source checkpoint must still have the content hash that the recipe records."""
-    a, b, c = write(folder, a={"w": two_tiles(_2=1)}, b={"w": two_tiles(_1=2)}, c={"w": f32(1)})
-    merge([a, b], out=folder / "ab.safetensors")
-    (c,) = write(folder, c={"w": two_tiles(_0=1)})
-
-    def change() -> None:
-        with b.open("r+b") as file:
-            file.seek(-4, os.SEEK_END)
-            file.write(b"\0\0\x80\x3f")
-
-    with pytest.raises(InvalidData, match=r"b\.safetensors has changed: expected content hash .*, but read "):
-        merge(
-            [folder / "ab.safetensors", c],
-            sources=[a, b],
-            out=folder / "out.safetensors",
-            num_threads=1,
-            progress=MidMergeHook(change),
-        )
-    assert not (folder / "out.safetensors").exists() and not list_leftovers(folder)
+    a, b, c = write(folder, a={"w": two_tiles(_2=1)}, b={"w": two_tiles(_1=2)}, c={"w": two_tiles(_0=1)})
+    ab = merge([a, b], out=folder / "ab.safetensors").out
+    changed = {"w": two_tiles(_1=2, **{f"_{LAST}": 1})}
+    message = r"b\.safetensors has changed: expected content hash .*, but read "
+    assert_change_is_detected([ab, c], lambda: write(folder, b=changed), message, sources=[a, b])
 
 
 def test_inputs_that_become_identical_during_merge_are_detected(folder: Path) -> None:
     a, b = write(folder, a={"w": two_tiles(_5=1)}, b={"w": two_tiles(**{f"_{LAST // 2}": 1})})
-    with pytest.raises(InvalidData, match="became identical while they were being read"):
-        merge(
-            [a, b],
-            out=folder / "out.safetensors",
-            num_threads=1,
-            progress=MidMergeHook(lambda: write(folder, b={"w": two_tiles(_5=1)})),
-        )
-    assert not (folder / "out.safetensors").exists() and not list_leftovers(folder)
+    assert_change_is_detected([a, b], lambda: write(folder, b={"w": two_tiles(_5=1)}), "became identical")

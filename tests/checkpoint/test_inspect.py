@@ -11,12 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from spikemesh.checkpoint import InspectReport, TensorReport, inspect, merge
+from spikemesh.checkpoint import TensorReport, inspect, merge
 from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.kernels import ALL_DTYPES
 from tests.checkpoint import reference
 from tests.checkpoint.conftest import temp_folder
-from tests.checkpoint.files import Raw, f32, i64, to_torch_tensors, write_safetensors, write_torch
+from tests.checkpoint.files import Raw, f32, i64, write_safetensors
 from tests.checkpoint.strategies import FLOATS, SHAPES, raws
 
 
@@ -86,30 +86,17 @@ def test_totals_over_tiles_and_threads(folder: Path) -> None:
     assert report.recipe is None and not report.unchanged
 
 
-def test_non_tensor_entries_are_reported(folder: Path) -> None:
-    report = inspect(write_torch(folder / "a.pt", {"epoch": 3, **to_torch_tensors({"w": f32(1)})}))
-    assert report.ignored == {"epoch": "not a tensor"}
-    assert report.path == folder / "a.pt"
-
-
-def write_merge(folder: Path) -> tuple[Path, list[Path]]:
+def test_merged_file_reports_its_sources_and_any_modification(folder: Path) -> None:
     paths = [write_safetensors(folder / f"{i}.safetensors", {"w": f32(i, 2)}) for i in (1, 5)]
-    return merge(paths, out=folder / "out.safetensors", weights=[1, 3], dtype="bf16").out, paths
-
-
-def test_sources_of_merged_file_are_reported(folder: Path) -> None:
-    out, paths = write_merge(folder)
+    out = merge(paths, out=folder / "out.safetensors", weights=[1, 3], dtype="bf16").out
     report = inspect(out)
     assert report.recipe is not None and report.unchanged
     assert (report.recipe.method, report.recipe.dtype) == ("active-mean", "bf16")
     weights = {source.content_hash: source.weight for source in report.sources}
     assert weights == {inspect(paths[0]).content_hash: 1, inspect(paths[1]).content_hash: 3}
 
-
-def test_modified_merge_is_detected(folder: Path) -> None:
-    out, _ = write_merge(folder)
     data = bytearray(out.read_bytes())
     data[-1] ^= 1
     out.write_bytes(data)
-    report: InspectReport = inspect(out)
+    report = inspect(out)
     assert report.recipe is not None and not report.unchanged

@@ -9,6 +9,7 @@ import pytest
 from spikemesh.checkpoint import merge, preview
 from spikemesh.errors import CheckpointError
 from tests.checkpoint.files import f32, i64, read_safetensors, write_safetensors
+from tests.checkpoint.hf.test_auxiliary_files import make_aux_files, write_model
 
 
 @pytest.fixture
@@ -32,17 +33,9 @@ def test_preview_lists_planned_tensors(folder: Path, inputs: list[Path]) -> None
     assert sorted(path.suffix for path in folder.iterdir() if path.is_file()) == [".safetensors"] * 5
 
 
-def write_model(folder: Path, value: float, tokenizer: str) -> Path:
-    folder.mkdir()
-    write_safetensors(folder / "model.safetensors", {"w": f32(value)})
-    (folder / "config.json").write_text("{}")
-    (folder / "tokenizer.json").write_text(tokenizer)
-    (folder / "README.md").write_text("scores")
-    return folder
-
-
 def test_preview_lists_aux_files(folder: Path) -> None:
-    models = [write_model(folder / "a", 1, "of a"), write_model(folder / "b", 3, "of b")]
+    texts = make_aux_files("both", "config.json", "tokenizer.json", "README.md")
+    models = [write_model(folder / "a", texts, value=1), write_model(folder / "b", texts, value=3)]
     plan = preview(models, out=folder / "out", weights=[1, 2]).aux_files
     assert plan.folder == models[1]
     assert sorted(plan.files) == ["config.json", "tokenizer.json"] and plan.skipped == ("README.md",)

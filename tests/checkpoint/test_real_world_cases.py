@@ -2,33 +2,22 @@
 
 from __future__ import annotations
 
+import argparse
 import math
 from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 
 from spikemesh.checkpoint import MergeReport, inspect, merge, verify
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import ALL_DTYPES
 from tests.checkpoint import reference
-from tests.checkpoint.files import (
-    Raw,
-    Tensors,
-    f32,
-    i64,
-    read_safetensors,
-    values,
-    write_safetensors,
-    write_torch,
-)
+from tests.checkpoint.files import Raw, Tensors, f32, i64, read_safetensors, values, write, write_torch
 
 NAN = math.nan
 INF = math.inf
-
-
-def write(folder: Path, **inputs: Tensors) -> list[Path]:
-    return [write_safetensors(folder / f"{name}.safetensors", tensors) for name, tensors in inputs.items()]
 
 
 def bf16(*numbers: float) -> Raw:
@@ -47,22 +36,11 @@ def merge_and_verify(folder: Path, inputs: list[Path], **options: object) -> tup
     return report, read_safetensors(out)
 
 
-# ---- empty and unrelated files ---------------------------------------------------------------------------------------
-
-LAYER = {"fc.weight": f32(1, 1), "fc.bias": f32(1)}
-TRIPLE = {"fc.weight": f32(3, 3), "fc.bias": f32(3)}
-
-
-def test_empty_input_is_rejected(folder: Path) -> None:
-    with pytest.raises(CheckpointError, match=r"b\.safetensors contains no tensors"):
-        merge(write(folder, a=LAYER, b={}), out=folder / "out.safetensors")
-
-
 # ---- a base ----------------------------------------------------------------------------------------------------------
 
 
 def test_unrelated_base_or_mask_is_rejected(folder: Path) -> None:
-    a, b, other = write(folder, a=LAYER, b=TRIPLE, other={"conv.kernel": f32(1)})
+    a, b, other = write(folder, a={"fc.bias": f32(1)}, b={"fc.bias": f32(3)}, other={"conv.kernel": f32(1)})
     for option in ("base", "mask_from"):
         with pytest.raises(CheckpointError, match=r"other\.safetensors has .conv\.kernel"):
             merge([a, b], out=folder / "out.safetensors", **{option: other})  # type: ignore[arg-type]
@@ -194,11 +172,6 @@ def test_exclude_is_inherited_by_later_merges(folder: Path) -> None:
     merge([ab, other], sources=[a, b, c], out=folder / "out.safetensors", exclude=["s"])
 
 
-def test_dare_is_rejected_with_a_reason() -> None:
-    with pytest.raises(ValueError, match="not supported because it drops values at random"):
-        merge(["a"], out="b", method="dare_ties")
-
-
 # ---- dtypes ----------------------------------------------------------------------------------------------------------
 
 
@@ -274,12 +247,9 @@ def test_nan_bit_patterns_are_preserved(folder: Path, element: str) -> None:
     form = reference.FORMATS[element]
     width = ALL_DTYPES[element].size_bytes
     bits = [form.largest + 1, (1 << (8 * width - 1)) - 1, (1 << (8 * width)) - 1, 0]
-    a, b = write(
-        folder, **{n: {"w": Raw(element, (4,), b"".join(x.to_bytes(width, "little") for x in bits))} for n in "ab"}
-    )
-    write_safetensors(b, {**read_safetensors(b), "v": f32(1)})
-    _, result = merge_and_verify(folder, [a, b])
-    assert result["w"] == read_safetensors(a)["w"]
+    raw = Raw(element, (4,), b"".join(x.to_bytes(width, "little") for x in bits))
+    _, result = merge_and_verify(folder, write(folder, a={"w": raw}, b={"w": raw, "v": f32(1)}))
+    assert result["w"] == raw
 
 
 # ---- heads -----------------------------------------------------------------------------------------------------------
@@ -305,8 +275,7 @@ def test_verify_does_not_depend_on_the_tying_of_the_base(folder: Path) -> None:
     embedding = {"model.embed_tokens.weight": f32(1, 2, shape=(2, 1))}
     (tuned,) = write(folder, tuned=embedding | {"lm_head.weight": f32(5, 6, shape=(2, 1))})
     (folder / "base").mkdir()
-    base = folder / "base" / "model.safetensors"
-    write_safetensors(base, embedding)
+    (base,) = write(folder / "base", model=embedding)
     report = merge([tuned], base=base, out=folder / "out.safetensors")
     (base.parent / "config.json").write_text('{"tie_word_embeddings": true}')
     with pytest.raises(CheckpointError, match="seems to be tied"):
@@ -334,8 +303,6 @@ def test_state_dicts_in_memory(folder: Path) -> None:
 
 
 def test_torch_state_dicts_in_memory() -> None:
-    import torch
-
     layers = [torch.nn.Linear(2, 2).bfloat16() for _ in range(2)]
     tensors = merge([layer.state_dict() for layer in layers], out=None, method="mean").tensors
     assert tensors is not None and tensors["weight"].dtype == torch.bfloat16
@@ -348,8 +315,6 @@ def test_torch_state_dicts_in_memory() -> None:
 
 
 def test_error_names_the_rejected_python_object(folder: Path) -> None:
-    import argparse
-
     path = write_torch(folder / "a.pt", {"model": {"w": 1}, "args": argparse.Namespace(lr=0.1)})
     with pytest.raises(InvalidData, match=r"it contains a Python object: argparse\.Namespace\)\. Load it") as caught:
         inspect(path)
@@ -363,6 +328,8 @@ def test_error_names_the_rejected_python_object(folder: Path) -> None:
         (b"\n<!DOCTYPE html><html>404</html>", "a web page"),
         (b"GGUF\3\0\0\0", "a GGUF file"),
         (b"\x1f\x8b\x08\0", "a compressed archive"),
+        (b"\x80\x02}q\x00.", "a plain pickle, which can run arbitrary code .* save it again"),
+        (b"", "empty"),
     ],
 )
 def test_common_non_checkpoint_files_are_identified(folder: Path, start: bytes, message: str) -> None:
@@ -372,10 +339,6 @@ def test_common_non_checkpoint_files_are_identified(folder: Path, start: bytes, 
 
 
 def test_legacy_torch_files_are_loaded_safely(folder: Path) -> None:
-    import argparse
-
-    import torch
-
     layers = [torch.nn.Linear(3, 2).state_dict() for _ in range(2)]
     paths = [folder / f"{i}.pt" for i in range(2)]
     for layer, path in zip(layers, paths, strict=True):
@@ -399,8 +362,6 @@ def test_single_value_instead_of_list_is_rejected() -> None:
 
 
 def test_meta_tensor_is_rejected() -> None:
-    import torch
-
     with pytest.raises(InvalidData, match=r"is unsupported \(.* meta\).* dense CPU tensor"):
         merge([{"w": torch.empty(2, device="meta")}], out=None)
 
@@ -412,6 +373,8 @@ def test_meta_tensor_is_rejected() -> None:
         ("q.lora_embedding_A", "q.lora_embedding_B"),
         ("lora_unet_q.lora_down.weight", "lora_unet_q.lora_up.weight"),
         ("q.lora.down.weight", "q.lora.up.weight"),
+        ("lora_q.hada_w1_a", "lora_q.hada_w1_b"),
+        ("lora_q.lokr_w1", "lora_q.lokr_w2"),
     ],
 )
 def test_lora_factors_without_config_are_not_averaged(folder: Path, a: str, b: str) -> None:

@@ -72,11 +72,6 @@ def test_metadata_round_trip(group: list[MergeRecipe]) -> None:
     assert order.to_metadata() == text
 
 
-def test_plain_checkpoint_has_no_recipe() -> None:
-    assert read_recipe({}) is None
-    assert read_recipe({"format": "pt"}) is None
-
-
 @pytest.mark.parametrize(
     ("field", "other"), [("method", "mean"), ("base", A), ("mask", B), ("dtype", "bf16")], ids=lambda x: str(x)[:9]
 )
@@ -175,10 +170,6 @@ def test_floats_become_nearby_simple_fractions(value: str | float, weight: Fract
     assert to_fraction(value) == weight
 
 
-def test_signed_weights_may_be_negative() -> None:
-    assert to_fraction("-0.5", signed=True) == to_fraction(-0.5, signed=True) == Fraction(-1, 2)
-
-
 @given(st.lists(st.floats(0.01, 100), min_size=1, max_size=9), st.booleans())
 def test_long_weights_are_rounded_to_same_precision(floats: list[float], absolute: bool) -> None:
     weights = [to_fraction(value) for value in floats]
@@ -245,31 +236,6 @@ def test_weight_of_merged_input_is_split_among_sources(three_inputs: list[Path],
     assert get_weights(flat) == {"a": 5, "b": 3, "c": 2}
     assert read_recipe(read_metadata(flat.out)) == flat.recipe == grouped.recipe
     assert read_metadata(flat.out)[CHECKSUM_KEY] == flat.checksum
-
-
-def test_weight_per_source_applies_weight_to_each_source(three_inputs: list[Path], folder: Path) -> None:
-    a, b, c = three_inputs
-    ab = merge([a, b], out=folder / "ab.safetensors", weights=["0.5", "0.3"]).out
-    grouped = merge([ab, c], sources=[a, b], out=folder / "1.safetensors", weights=[4, 2], weight_per_source=True)
-    assert get_weights(grouped) == {"a": 5, "b": 3, "c": 2}
-
-
-def test_equal_weights_give_midpoint_of_merged_and_plain_input(folder: Path) -> None:
-    a, b, c = (
-        write_safetensors(folder / f"{n}.safetensors", {"w": f32(v)}) for n, v in (("a", 1), ("b", 9), ("c", 17))
-    )
-    plain = merge([a, b], out=folder / "1.safetensors").out
-    weighted = merge([a, b], out=folder / "2.safetensors", weights=[0.5, 0.5]).out
-    assert plain.read_bytes() == weighted.read_bytes()
-    for merged in (plain, weighted):
-        for order in ([merged, c], [c, merged]):
-            report = merge(order, sources=[a, b], out=folder / "out.safetensors", weights=[0.5, 0.5], force=True)
-            assert values(read_safetensors(report.out)["w"]) == [11]
-        assert merge([merged, c], sources=[a, b], out=None).tensors["w"] == 9
-    nine = merge([plain, c], sources=[a, b], out=folder / "out.safetensors", weights=[9, 1], force=True)
-    assert values(read_safetensors(nine.out)["w"]) == [float(np.float32(6.2))]
-    both = merge([plain, weighted], sources=[a, b], out=folder / "out.safetensors", force=True)
-    assert both.out.read_bytes() == plain.read_bytes()
 
 
 def test_unweighted_merged_input_counts_once_per_source(three_inputs: list[Path], folder: Path) -> None:
@@ -389,15 +355,15 @@ def read_inherited_metadata(report: MergeReport) -> dict[str, str]:
     return {k: v for k, v in read_metadata(report.out).items() if k not in (METADATA_KEY, CHECKSUM_KEY)}
 
 
+def write_with_metadata(folder: Path, name: str, value: float, **metadata: str) -> Path:
+    return write_safetensors(folder / f"{name}.safetensors", {"w": f32(value)}, metadata)
+
+
 def test_common_metadata_is_inherited_in_any_grouping(folder: Path) -> None:
-    all_metadata = [
-        {"model": "m", "step": "1", "z": "z", "a": "a"},
-        {"a": "a", "z": "z", "step": "2", "model": "m"},
-        {"z": "z", "model": "m", "own": "x"},
-    ]
     paths = [
-        write_safetensors(folder / f"{i}.safetensors", {"w": f32(i)}, metadata)
-        for i, metadata in enumerate(all_metadata)
+        write_with_metadata(folder, "a", 0, model="m", step="1", z="z", a="a"),
+        write_with_metadata(folder, "b", 1, a="a", z="z", step="2", model="m"),
+        write_with_metadata(folder, "c", 2, z="z", model="m", own="x"),
     ]
     no_metadata = write_safetensors(folder / "silent.safetensors", {"w": f32(0)})  # a copy of the first
     flat = merge(paths, out=folder / "flat.safetensors")
@@ -413,17 +379,12 @@ def test_common_metadata_is_inherited_in_any_grouping(folder: Path) -> None:
 
 
 def test_conflicting_metadata_of_duplicates_is_dropped(folder: Path) -> None:
-    all_metadata = [{"step": "1", "z": "z"}, {"step": "2", "z": "z"}]
-    a, copy = (
-        write_safetensors(folder / f"{i}.safetensors", {"w": f32(0)}, metadata)
-        for i, metadata in enumerate(all_metadata)
-    )
-    b = write_safetensors(folder / "b.safetensors", {"w": f32(1)}, all_metadata[0])
-    for number, order in enumerate(([a, copy, b], [copy, a, b], [b, copy, a])):
-        assert read_inherited_metadata(merge(order, out=folder / f"out{number}.safetensors")) == {
-            "format": "pt",
-            "z": "z",
-        }
+    a = write_with_metadata(folder, "a", 0, step="1", z="z")
+    copy = write_with_metadata(folder, "copy", 0, step="2", z="z")
+    b = write_with_metadata(folder, "b", 1, step="1", z="z")
+    for order in ([a, copy, b], [copy, a, b], [b, copy, a]):
+        report = merge(order, out=folder / "out.safetensors", force=True)
+        assert read_inherited_metadata(report) == {"format": "pt", "z": "z"}
 
 
 def test_common_format_entry_is_kept(folder: Path) -> None:

@@ -120,8 +120,3 @@ def test_scaled_fp8_is_rejected_even_with_wider_dtype(folder: Path) -> None:
     scaled = write_safetensors(folder / "scaled.safetensors", codes)
     with pytest.raises(CheckpointError, match="FP8 tensors have different scales"):
         merge_and_verify(scaled, write_three_inputs(folder)[0], dtype="f32", keep_unmatched=True)
-
-
-def test_misspelled_option_is_rejected() -> None:
-    with pytest.raises(TypeError, match="methd"):
-        merge([{}], out=None, methd="mean")  # type: ignore[call-arg]

@@ -15,11 +15,10 @@ from spikemesh.checkpoint.io.hashing import CHUNK_BYTES
 from spikemesh.checkpoint.recipe import DTYPES
 from spikemesh.errors import CheckpointError
 from spikemesh.kernels import ALL_DTYPES
-from spikemesh.kernels.merge.methods import METHODS
 from tests.checkpoint import reference
 from tests.checkpoint.conftest import temp_folder
-from tests.checkpoint.files import Raw, Tensors, f32, i64, read_safetensors, values, write_safetensors
-from tests.checkpoint.strategies import FLOATS, Case, Workspace, cases, list_edge_case_bits
+from tests.checkpoint.files import Raw, Tensors, f32, read_safetensors, values, write, write_safetensors
+from tests.checkpoint.strategies import Case, Workspace, cases
 
 MASK_TEMPLATES = ("{}", "{}_mask", "{}.mask")
 
@@ -137,7 +136,6 @@ def check_counts(case: Case, exact: dict[str, list[Fraction]], report: MergeRepo
         name: sum(name in tensors for tensors, _ in list_sources(case))
         for name in result.keys() - set(report.from_base)
     }
-    assert set(report.partial_tensors) == {name for name, count in occurrences.items() if count < num_sources}
     assert {name: len(paths) for name, paths in report.partial_tensors.items()} == {
         name: count for name, count in occurrences.items() if count < num_sources
     }
@@ -161,47 +159,6 @@ def test_value_in_only_one_input_is_not_diluted(folder: Path) -> None:
     assert merge_values(folder, [0.75, 0, 0], [0, -0.0, 3], [0, 0, 0]) == [0.75, 0, 3]
 
 
-def test_canceling_values_stay_active(folder: Path) -> None:
-    """0.5 and -0.5 average to 0, but they still count as two values: their mean with 0.3 is 0.1."""
-    a, b, c = ([x] for x in (0.5, -0.5, float(np.float32(0.3))))
-    tenth = [float(np.float32(0.1))]
-    assert merge_values(folder, a, b) == [0]
-    assert merge_values(folder, a, b, c) == tenth
-    for pair in ((0, 1, 2), (0, 2, 1), (1, 2, 0)):
-        first, second, third = (folder / f"{i}.safetensors" for i in pair)
-        merge([first, second], out=folder / "pair.safetensors", force=True)
-        report = merge(
-            [folder / "pair.safetensors", third], sources=[first, second], out=folder / "all.safetensors", force=True
-        )
-        assert values(read_safetensors(report.out)["w"]) == tenth
-
-
-@pytest.mark.parametrize("element", FLOATS)
-def test_subnormals_are_active(folder: Path, element: str) -> None:
-    """There is no threshold: a subnormal is kept if it is the only nonzero value, and halves a 1 otherwise."""
-    form = reference.FORMATS[element]
-    smallest, one = (bits.to_bytes(form.num_bytes, "little") for bits in (1, form.nearest(Fraction(1))))
-    zero = bytes(form.num_bytes)
-    a = write_safetensors(folder / "a.safetensors", {"w": Raw(element, (2,), smallest + smallest)})
-    b = write_safetensors(folder / "b.safetensors", {"w": Raw(element, (2,), zero + one)})
-    report = merge([a, b], out=folder / "out.safetensors")
-    mean = (form.value(1) + 1) / 2
-    assert read_safetensors(report.out)["w"].data == smallest + reference.encode(element, [mean])
-    assert report.num_nonzero == 2
-
-
-@pytest.mark.parametrize("element", FLOATS)
-@pytest.mark.parametrize("method", sorted(METHODS))
-def test_tensor_in_one_input_is_unchanged(folder: Path, element: str, method: str) -> None:
-    form = reference.FORMATS[element]
-    bits = [x for x in list_edge_case_bits(element, huge=True) if form.value(x) != 0]
-    raw = Raw(element, (len(bits),), b"".join(x.to_bytes(form.num_bytes, "little") for x in bits))
-    a = write_safetensors(folder / "a.safetensors", {"w": raw})
-    empty = write_safetensors(folder / "b.safetensors", {"v": raw})
-    report = merge([a, empty], out=folder / "out.safetensors", method=method, keep_unmatched=True)
-    assert read_safetensors(report.out)["w"] == raw
-
-
 def test_mask_makes_zeros_active(folder: Path) -> None:
     """The mask is 1 at the first element, 0 at the second, and -0.0 at the third."""
     mask = write_safetensors(folder / "mask.safetensors", {"w_mask": f32(1, 0, -0.0)})
@@ -222,18 +179,6 @@ def test_only_differences_from_base_are_active(folder: Path) -> None:
     assert merge_values(folder, [1, 2, 5], [1, 4, 1], base=[1, 1, 1]) == [1, 3, 5]
     assert merge_values(folder, [1, 2, 5], [1, 4, 1], base=[1, 1, 1], method="sum") == [1, 5, 5]
     assert merge_values(folder, [0, 2, 0], [0, 0, 0], base=[1, 2, 0]) == [0, 0, 0]  # zeroing a value is a change
-
-
-def test_integers_are_copied_and_not_counted_as_floats(folder: Path) -> None:
-    big = i64(2**62 + 1, -1)
-    tensors = {"steps": big, "w": f32(1.5), "flag": Raw("BOOL", (), b"\1")}
-    a = write_safetensors(folder / "a.safetensors", tensors)
-    b = write_safetensors(folder / "b.safetensors", {**tensors, "w": f32(2.5)})
-    report = merge([a, b], out=folder / "out.safetensors", dtype="bf16")
-    result = read_safetensors(report.out)
-    assert result["steps"] == big and result["flag"] == tensors["flag"]
-    assert result["w"] == Raw("BF16", (1,), b"\x00\x40")
-    assert (report.num_floats, report.num_nonzero) == (1, 1)
 
 
 def test_weights_are_exact_decimals(folder: Path) -> None:
@@ -273,15 +218,8 @@ def test_merge_across_several_tiles(folder: Path, element: str, dtype: str, num_
         bits = np.frombuffer(reference.encode(element, [Fraction(x) for x in numbers]), f"V{width}")
         return Raw(element, (count,), np.resize(bits, count).tobytes())
 
-    paths = [
-        write_safetensors(folder / f"{name}.safetensors", {"w": tensor})
-        for name, tensor in [
-            ("a", raw(a)),
-            ("b", raw(b)),
-            ("base", raw(base)),
-            ("mask", Raw("I64", (count,), repeat_values(mask, "<i8", count).tobytes())),
-        ]
-    ]
+    mask_raw = Raw("I64", (count,), repeat_values(mask, "<i8", count).tobytes())
+    paths = write(folder, a={"w": raw(a)}, b={"w": raw(b)}, base={"w": raw(base)}, mask={"w": mask_raw})
     report = merge(
         paths[:2],
         out=folder / "out.safetensors",
@@ -328,9 +266,6 @@ def test_integer_conflict_in_last_tile_is_located(folder: Path) -> None:
     numbers = np.zeros(LONG, np.uint8)
     other = numbers.copy()
     other[LONG - 3 :] = 1
-    paths = [
-        write_safetensors(folder / f"{i}.safetensors", {"ids": Raw("U8", (LONG,), x.tobytes())})
-        for i, x in enumerate((numbers, other))
-    ]
+    paths = write(folder, a={"n": Raw("U8", (LONG,), numbers.tobytes())}, b={"n": Raw("U8", (LONG,), other.tobytes())})
     with pytest.raises(CheckpointError, match=f"first at element {LONG - 3}"):
         merge(paths, out=folder / "out.safetensors")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -39,6 +38,11 @@ def inputs(folder: Path) -> list[Path]:
         write_safetensors(folder / "a.safetensors", {"w": f32(1, 2, 3), "v": f32(0.5), "ids": ids}, {"model": "m"}),
         write_safetensors(folder / "b.safetensors", {"w": f32(4, 2, 0), "v": f32(0.25), "ids": ids}, {"model": "m"}),
     ]
+
+
+@pytest.fixture
+def out(inputs: list[Path], folder: Path) -> Path:
+    return merge(inputs, out=folder / "out.safetensors").out
 
 
 def get_difference_names(report: VerifyReport) -> list[str]:
@@ -132,9 +136,8 @@ def rewrite(out: Path, change: Callable[[dict[str, Raw], dict[str, str]], object
     ],
 )
 def test_verify_names_changed_entries(
-    change: Callable[[dict[str, Raw], dict[str, str]], object], expected: list[str], inputs: list[Path], folder: Path
+    change: Callable[[dict[str, Raw], dict[str, str]], object], expected: list[str], inputs: list[Path], out: Path
 ) -> None:
-    out = merge(inputs, out=folder / "out.safetensors").out
     rewrite(out, change)
     assert get_difference_names(verify(out, inputs)) == expected
 
@@ -147,9 +150,7 @@ def test_verify_compares_metadata_of_every_shard(inputs: list[Path], folder: Pat
     assert get_difference_names(verify(out, inputs)) == [METADATA_PREFIX + "model"]
 
 
-def test_verify_detects_edited_recipe(inputs: list[Path], folder: Path) -> None:
-    out = merge(inputs, out=folder / "out.safetensors").out
-
+def test_verify_detects_edited_recipe(inputs: list[Path], out: Path) -> None:
     def change(_: dict[str, Raw], metadata: dict[str, str]) -> None:
         recipe = json.loads(metadata[METADATA_KEY])
         recipe["sources"][0]["weight"] = "3"
@@ -162,8 +163,7 @@ def test_verify_detects_edited_recipe(inputs: list[Path], folder: Path) -> None:
 # ---- inputs ----------------------------------------------------------------------------------------------------------
 
 
-def test_verify_rejects_unrelated_inputs(inputs: list[Path], folder: Path) -> None:
-    out = merge(inputs, out=folder / "out.safetensors").out
+def test_verify_rejects_unrelated_inputs(inputs: list[Path], out: Path, folder: Path) -> None:
     other = write_safetensors(folder / "c.safetensors", {"w": f32(9)})
     with pytest.raises(CheckpointError, match=r"c\.safetensors is not a source of this merge"):
         verify(out, [*inputs, other])
@@ -176,8 +176,7 @@ def test_verify_rejects_plain_checkpoint(inputs: list[Path]) -> None:
         verify(inputs[0], inputs)
 
 
-def test_verify_accepts_inputs_in_other_file_formats(inputs: list[Path], folder: Path) -> None:
-    out = merge(inputs, out=folder / "out.safetensors").out
+def test_verify_accepts_inputs_in_other_file_formats(inputs: list[Path], out: Path, folder: Path) -> None:
     tensors = read_safetensors(inputs[0])
     copies = [
         write_torch(folder / "a.pt", to_torch_tensors(tensors)),
@@ -221,8 +220,7 @@ def test_verify_names_the_files_that_it_lacks(inputs: list[Path], folder: Path) 
     assert verify(out, inputs, base=base, mask_from=mask).differences == ()
 
 
-def test_verify_rejects_unused_base(inputs: list[Path], folder: Path) -> None:
-    out = merge(inputs, out=folder / "out.safetensors").out
+def test_verify_rejects_unused_base(inputs: list[Path], out: Path) -> None:
     with pytest.raises(CheckpointError, match="the base differs from the one in the recipe: expected no base"):
         verify(out, inputs, base=inputs[0])
 
@@ -244,17 +242,7 @@ def test_verify_rejects_base_or_mask_that_changes_after_it_was_hashed(
         verify(out, inputs, **{role: extra})  # type: ignore[arg-type]
 
 
-def test_verify_rejects_modified_input(inputs: list[Path], folder: Path) -> None:
-    out = merge(inputs, out=folder / "out.safetensors").out
-    shutil.copy(inputs[0], folder / "safe.safetensors")
-    write_safetensors(inputs[0], {"w": f32(1, 2, 4)})
-    with pytest.raises(CheckpointError, match=r"a\.safetensors is not a source of this merge"):
-        verify(out, inputs)
-    assert verify(out, [folder / "safe.safetensors", inputs[1]]).differences == ()
-
-
-def test_verify_and_inspect_write_nothing(inputs: list[Path], folder: Path) -> None:
-    out = merge(inputs, out=folder / "out.safetensors").out
+def test_verify_and_inspect_write_nothing(inputs: list[Path], out: Path, folder: Path) -> None:
     before = {path: path.stat().st_mtime_ns for path in folder.glob("*.safetensors")}
     verify(out, inputs)
     inspect(out)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 
@@ -20,3 +21,9 @@ def lab_works() -> None:
 def lab(lab_works: None) -> Iterator[Lab]:
     with Lab() as network:
         yield network
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as held:
+        yield held

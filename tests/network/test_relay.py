@@ -39,7 +39,7 @@ def crew(lab: Lab, relay: RelayProcess, tmp_path: Path) -> Iterator[list[Control
         yield crew
 
 
-def test_relay_is_passed_on_by_ticket(relay: RelayProcess, crew: list[ControlledVolunteer]) -> None:
+def test_swarm_converges_through_a_relay_after_restarts(relay: RelayProcess, crew: list[ControlledVolunteer]) -> None:
     ticket = start_and_connect(crew)
     assert decode_ticket(ticket).relays == relay.url
     wait_converged(crew)
@@ -50,19 +50,11 @@ def test_relay_is_passed_on_by_ticket(relay: RelayProcess, crew: list[Controlled
     train_more_rounds(crew)
     wait_converged(crew)
 
-
-def test_swarm_converges_after_relay_restart(
-    relay: RelayProcess, crew: list[ControlledVolunteer], capsys: pytest.CaptureFixture[str]
-) -> None:
-    start_and_connect(crew)
-    wait_converged(crew)
     relay.kill()
     train_more_rounds(crew, 10)
     assert len({member.statistics().digest for member in crew}) == 2, "the nodes synchronized without the relay"  # type: ignore[union-attr]
     relay.start()
-    took_s = wait_converged(crew, None)  # No deadline, because iroh reconnects with exponential backoff.
-    with capsys.disabled():
-        print(f"\n{took_s:.1f} s to equal digests after a relay came back")  # noqa: T201
+    wait_converged(crew, None)  # No deadline, because iroh reconnects with exponential backoff.
 
 
 def test_doctor_probes_through_relay(

@@ -67,7 +67,7 @@ def test_five_volunteers_converge_through_network_faults(lab: Lab, stack: ExitSt
     create_long_run(tmp_path)
     crew = []
     for number, host in enumerate([middle, left, left, right, right], 1):
-        options = ["--data", str(tmp_path / "text"), "--seed", str(number), "--threads", "1"]
+        options = ["--data", str(tmp_path / "text"), f"--set=seed={number}", "--threads", "1"]
         options += ["--bind", f"0.0.0.0:{PUBLIC_PORT + number}"]
         crew.append(ControlledVolunteer(tmp_path / f"volunteer-{number}", options, step_s=None, prefix=host.prefix))
     stack.enter_context(LocalSwarm(list(crew)))

@@ -60,6 +60,9 @@ class FakeTraining:
     def estimate_usage(self, genesis: Genesis, settings: object) -> None:
         pass
 
+    def accept_run(self, genesis: Genesis, settings: object) -> FakeTraining:
+        return self
+
     async def make_worker(self, session: NodeSession) -> Worker:
         self.session = session
         return make_virtual_volunteer(session.node, NumpyTrainer(0), session.folder.path, self.num_rounds)

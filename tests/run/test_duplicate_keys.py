@@ -23,7 +23,7 @@ from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from testbed.simulator import VirtualClock
 from testbed.volunteers.join import create_fake_run
-from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+from tests.ui.cli.conftest import Run
 from tests.volunteers.virtual import get_address, in_virtual_time, join
 
 pytestmark = pytest.mark.long
@@ -139,7 +139,7 @@ def test_copied_folder_takes_a_new_key_and_continues(tmp_path: Path, copied: str
     run_with_two_nodes(tmp_path, scenario)
 
 
-def test_identity_new_command(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_identity_new_command(tmp_path: Path, run: Run) -> None:
     folder = create_fake_run(tmp_path / "node")
     old = get_key(folder)
     with Store.open(folder.path):

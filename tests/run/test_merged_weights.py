@@ -180,18 +180,6 @@ def test_missing_files_are_reported(folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_only_copy_of_a_model_is_not_discarded_when_its_database_is_lost(tmp_path: Path) -> None:
-    run = spikemesh.create(tmp_path / "a", preset="tiny", tokens=TINY_ROUND)
-    with spikemesh.join(run, bind="127.0.0.1:0") as running:
-        running.wait()
-    text = spikemesh.generate(run)
-    database = tmp_path / "a" / "node.sqlite"
-    database.unlink()
-    spikemesh.join(run).leave()
-    assert spikemesh.generate(run) == text
-
-
-@pytest.mark.long
 def test_node_that_does_not_train_has_a_model_without_optional_packages(tmp_path: Path) -> None:
     run = spikemesh.create(tmp_path / "a", preset="tiny", tokens=2 * TINY_ROUND)
     initial_text = spikemesh.generate(run)

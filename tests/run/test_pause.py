@@ -66,7 +66,7 @@ def test_node_stops_cleanly_at_its_time_limit(run: Run, monkeypatch: pytest.Monk
     folder = create_fake_run(tmp_path)
     monkeypatch.setattr("spikemesh.run.join.parse_duration", lambda value: {"2h": 0.1}[value])
     # The second start uses the saved options.
-    for flags in (["--for", "2h", "--hours", "22-7", "--max-mbit", "2"], []):
+    for flags in (["--set=for=2h", "--hours", "22-7", "--max-mbit", "2"], []):
         code, out, _ = run("join", folder.path, "--no-train", "--bind", "127.0.0.1:0", *flags)
         assert code == 0 and "this node sends at most 2 Mbit/s; stops after 2h" in out
         assert out.index("reached the time limit of 2h") < out.index("stopped with")

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from spikemesh.swarm.crdt.records import FORMAT
-from tests.ui.cli.conftest import Run, run  # noqa: F401  (pytest fixture)
+from tests.ui.cli.conftest import Run
 
 
 def read_files(folder: Path) -> dict[str, bytes]:
@@ -16,7 +16,7 @@ def read_files(folder: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("subcommand", ["join", "status", "doctor", "generate"])
-def test_unknown_format_is_rejected_without_changes(subcommand: str, tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_unknown_format_is_rejected_without_changes(subcommand: str, tmp_path: Path, run: Run) -> None:
     folder = tmp_path / "run"
     folder.mkdir()
     (folder / "genesis.msgpack").write_bytes(msgspec.msgpack.encode({"format": FORMAT + 1}))

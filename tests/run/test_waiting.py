@@ -81,159 +81,142 @@ def page(founder: RunFolder) -> Iterator[mock.Mock]:
         yield fetch
 
 
-def simulate(scenario: Callable[[], Coroutine[None, None, None]]) -> None:
-    with in_virtual_time(random.Random(0)) as runner:
-        runner.run(scenario())
+@pytest.fixture(autouse=True)
+def run_coroutine() -> Callable[[Coroutine[None, None, None]], None]:
+    def simulate(test: Coroutine[None, None, None]) -> None:
+        with in_virtual_time(random.Random(0)) as runner:
+            runner.run(test)
+
+    return simulate
 
 
-def test_newcomer_waits_all_night_and_restarts_without_arguments(founder: RunFolder, page: mock.Mock) -> None:
-    async def scenario() -> None:
-        guest = Joined(URL, options={"name": "Ada"})
-        await asyncio.sleep(NIGHT_S)
-        assert 0.9 <= guest.count(Code.WAITING_FOR_RUN) * REMINDER_PERIOD_S / NIGHT_S <= 1
-        assert page.call_count <= NIGHT_S / PAGE_PERIOD_S
-        with pytest.raises(TicketError, match="waiting for a sealer"):
-            RunFolder.open_existing(find_default_folder())
-        await guest.stop()
+async def test_newcomer_waits_all_night_and_restarts_without_arguments(founder: RunFolder, page: mock.Mock) -> None:
+    guest = Joined(URL, options={"name": "Ada"})
+    await asyncio.sleep(NIGHT_S)
+    assert 0.9 <= guest.count(Code.WAITING_FOR_RUN) * REMINDER_PERIOD_S / NIGHT_S <= 1
+    assert page.call_count <= NIGHT_S / PAGE_PERIOD_S
+    with pytest.raises(TicketError, match="waiting for a sealer"):
+        RunFolder.open_existing(find_default_folder())
+    await guest.stop()
 
-        guest = Joined(find_default_folder())
-        await asyncio.sleep(SOON_S)
-        Joined(founder.path)
-        await guest.wait_for(Code.PEER_CONNECTED, MAX_RETRY_S + 2)
-        assert guest.folder.read_config().name == "Ada"
-
-    simulate(scenario)
+    guest = Joined(find_default_folder())
+    await asyncio.sleep(SOON_S)
+    Joined(founder.path)
+    await guest.wait_for(Code.PEER_CONNECTED, MAX_RETRY_S + 2)
+    assert guest.folder.read_config().name == "Ada"
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_interrupted_download_of_the_weights_goes_on(founder: RunFolder, page: mock.Mock, is_restarted: bool) -> None:
-    async def scenario() -> None:
-        sealer = Joined(founder.path)
-        await sealer.wait_for(Code.NODE_STARTED)
-        with mock.patch.object(bootstrap, "fetch_blob", side_effect=PeerUnreachable("it has stopped")):
-            guest = Joined(URL)
-            await guest.wait_for(Code.WAITING_FOR_RUN)
-            await sealer.stop()
-        assert guest.folder.has_genesis
-        if is_restarted:
-            await guest.stop()
-            guest = Joined(find_default_folder())
-        await asyncio.sleep(REMINDER_PERIOD_S)
-        Joined(founder.path)
-        await guest.wait_for(Code.PEER_CONNECTED)
+async def test_interrupted_download_of_the_weights_goes_on(
+    founder: RunFolder, page: mock.Mock, is_restarted: bool
+) -> None:
+    sealer = Joined(founder.path)
+    await sealer.wait_for(Code.NODE_STARTED)
+    with mock.patch.object(bootstrap, "fetch_blob", side_effect=PeerUnreachable("it has stopped")):
+        guest = Joined(URL)
+        await guest.wait_for(Code.WAITING_FOR_RUN)
+        await sealer.stop()
+    assert guest.folder.has_genesis
+    if is_restarted:
+        await guest.stop()
+        guest = Joined(find_default_folder())
+    await asyncio.sleep(REMINDER_PERIOD_S)
+    Joined(founder.path)
+    await guest.wait_for(Code.PEER_CONNECTED)
 
-    simulate(scenario)
 
-
-def test_newcomer_to_a_full_run_says_so_and_downloads_nothing(
+async def test_newcomer_to_a_full_run_says_so_and_downloads_nothing(
     founder: RunFolder, page: mock.Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answer = mock.Mock(return_value=Receipt(state="full", due_s=0, max_bytes=0))
     monkeypatch.setattr("spikemesh.swarm.sync.service.Service._take_submission", answer)
     monkeypatch.setattr("spikemesh.run.startup.SMALL_MODEL_BYTES", 0)
+    Joined(founder.path)
+    plan = prepare_join(URL, None, {}, mock.Mock(), model=ModelFunctions())
+    events: list[Notice] = []
+    task = asyncio.ensure_future(
+        run_node(replace(plan, training=None), until=lambda work: work, listeners=[events.append])
+    )
+    await asyncio.sleep(SOON_S)
+    assert events[-1].code == Code.WAITING_FOR_PLACE
 
-    async def scenario() -> None:
-        Joined(founder.path)
-        plan = prepare_join(URL, None, {}, mock.Mock(), model=ModelFunctions())
-        events: list[Notice] = []
-        task = asyncio.ensure_future(
-            run_node(replace(plan, training=None), until=lambda work: work, listeners=[events.append])
-        )
-        await asyncio.sleep(SOON_S)
-        assert events[-1].code == Code.WAITING_FOR_PLACE
-
-        answer.return_value = Receipt(state="ready", due_s=0, max_bytes=0)
-        answer.reset_mock()
-        await asyncio.sleep(10)
-        assert Code.PEER_CONNECTED in {event.code for event in events} and not task.done()
-        assert answer.call_count > 1, "it keeps its place until its trainer starts"
-
-    simulate(scenario)
+    answer.return_value = Receipt(state="ready", due_s=0, max_bytes=0)
+    answer.reset_mock()
+    await asyncio.sleep(10)
+    assert Code.PEER_CONNECTED in {event.code for event in events} and not task.done()
+    assert answer.call_count > 1, "it keeps its place until its trainer starts"
 
 
-def test_newcomer_joins_through_another_sealer(founder: RunFolder, page: mock.Mock, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with open_node(founder, NodeConfig(), model=ModelFunctions(), contact=None) as session:
-            second = Joined(URL, tmp_path / "second")
-            await second.wait_for(Code.PEER_CONNECTED)
-            await session.node.admin.apply(AddSealer(second.folder.read_node_id()))
-            await second.wait_for(Code.SEALER_ROLE_GAINED)
-            session.save_peers()
-            tickets = [get_public_ticket(founder), get_current_ticket(founder)]
-        for index, ticket in enumerate(tickets):
-            guest = Joined(ticket, tmp_path / str(index))
-            await guest.wait_for(Code.PEER_CONNECTED)
-            assert not guest.count(Code.WAITING_FOR_RUN)
-
-    simulate(scenario)
+async def test_newcomer_joins_through_another_sealer(founder: RunFolder, page: mock.Mock, tmp_path: Path) -> None:
+    async with open_node(founder, NodeConfig(), model=ModelFunctions(), contact=None) as session:
+        second = Joined(URL, tmp_path / "second")
+        await second.wait_for(Code.PEER_CONNECTED)
+        await session.node.admin.apply(AddSealer(second.folder.read_node_id()))
+        await second.wait_for(Code.SEALER_ROLE_GAINED)
+        session.save_peers()
+        tickets = [get_public_ticket(founder), get_current_ticket(founder)]
+    for index, ticket in enumerate(tickets):
+        guest = Joined(ticket, tmp_path / str(index))
+        await guest.wait_for(Code.PEER_CONNECTED)
+        assert not guest.count(Code.WAITING_FOR_RUN)
 
 
 @pytest.mark.parametrize("is_hijacked", [False, True])
-def test_run_is_pinned_before_any_contact(founder: RunFolder, page: mock.Mock, is_hijacked: bool) -> None:
-    async def scenario() -> None:
-        first = Joined(URL)
-        await first.wait_for(Code.WAITING_FOR_RUN)
-        await first.stop()
-        if is_hijacked:
-            page.return_value = replace(page.return_value, run_id=bytes(32))
-            with pytest.raises(TicketError, match="different run"):
-                Joined("https://example.org/other", first.folder.path)
-        else:
-            page.side_effect = TransportError("the host is down")
+async def test_run_is_pinned_before_any_contact(founder: RunFolder, page: mock.Mock, is_hijacked: bool) -> None:
+    first = Joined(URL)
+    await first.wait_for(Code.WAITING_FOR_RUN)
+    await first.stop()
+    if is_hijacked:
+        page.return_value = replace(page.return_value, run_id=bytes(32))
+        with pytest.raises(TicketError, match="different run"):
+            Joined("https://example.org/other", first.folder.path)
+    else:
+        page.side_effect = TransportError("the host is down")
 
-        guest = Joined(f"{URL}/index.html?from=forum")
-        await asyncio.sleep(REMINDER_PERIOD_S)
-        assert guest.folder.path == first.folder.path and guest.count(Code.PAGE_TICKET_UNUSABLE) == 1
-        Joined(founder.path)
-        await guest.wait_for(Code.PEER_CONNECTED)
-
-    simulate(scenario)
+    guest = Joined(f"{URL}/index.html?from=forum")
+    await asyncio.sleep(REMINDER_PERIOD_S)
+    assert guest.folder.path == first.folder.path and guest.count(Code.PAGE_TICKET_UNUSABLE) == 1
+    Joined(founder.path)
+    await guest.wait_for(Code.PEER_CONNECTED)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("own_relay", ["", "none", "https://mine.example.org"])
-def test_new_ticket_gives_peers_and_relays_but_no_bucket(founder: RunFolder, page: mock.Mock, own_relay: str) -> None:
-    async def scenario() -> None:
-        current = replace(page.return_value, relays="https://old.example.org")
-        page.return_value = replace(current, peers=(PeerInfo(id=bytes(32), addresses=("127.0.0.1:1",)),))
-        sealer = Joined(founder.path)
-        guest = Joined(URL, options={"relay": own_relay} if own_relay else {})
-        await guest.wait_for(Code.WAITING_FOR_RUN)
-        page.return_value = current
-        await guest.wait_for(Code.PEER_CONNECTED)
+async def test_new_ticket_gives_peers_and_relays_but_no_bucket(
+    founder: RunFolder, page: mock.Mock, own_relay: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("spikemesh.run.monitor.relay.RelayMonitor.run", mock.AsyncMock())
+    current = replace(page.return_value, relays="https://old.example.org")
+    page.return_value = replace(current, peers=(PeerInfo(id=bytes(32), addresses=("127.0.0.1:1",)),))
+    sealer = Joined(founder.path)
+    guest = Joined(URL, options={"relay": own_relay} if own_relay else {})
+    await guest.wait_for(Code.WAITING_FOR_RUN)
+    page.return_value = current
+    await guest.wait_for(Code.PEER_CONNECTED)
 
-        page.return_value = replace(current, relays=RELAY, buckets=("s3://trap",))
-        await asyncio.sleep(SOON_S)
-        assert guest.count(Code.TICKET_CHANGED) == 1, "the page has no say while a sealer responds"
-        await sealer.stop()
-        await asyncio.sleep(2 * SOON_S)
-        config = guest.folder.read_config()
-        assert (config.relay, config.bucket) == (own_relay or RELAY, ())
-        assert guest.count(Code.TICKET_CHANGED) == guest.count(Code.NODE_STARTED) == 2
-        await guest.stop()
-
-    with mock.patch("spikemesh.run.monitor.relay.RelayMonitor.run"):
-        simulate(scenario)
-
-
-def test_time_limit_ends_the_wait(page: mock.Mock) -> None:
-    async def scenario() -> None:
-        guest = Joined(URL, options={"for": "1h"})
-        await asyncio.wait_for(guest.task, 3600 + MAX_RETRY_S)
-        assert guest.count(Code.TIME_LIMIT_REACHED) and guest.folder.read_origin()
-
-    simulate(scenario)
+    page.return_value = replace(current, relays=RELAY, buckets=("s3://trap",))
+    await asyncio.sleep(SOON_S)
+    assert guest.count(Code.TICKET_CHANGED) == 1, "the page has no say while a sealer responds"
+    await sealer.stop()
+    await asyncio.sleep(2 * SOON_S)
+    config = guest.folder.read_config()
+    assert (config.relay, config.bucket) == (own_relay or RELAY, ())
+    assert guest.count(Code.TICKET_CHANGED) == guest.count(Code.NODE_STARTED) == 2
+    await guest.stop()
 
 
-def test_node_that_refuses_the_run_leaves_no_folder(founder: RunFolder, page: mock.Mock) -> None:
-    async def scenario() -> None:
-        await Joined(founder.path).wait_for(Code.NODE_STARTED)
-        guest = Joined(URL)
-        with mock.patch("spikemesh.run.join.check_join", side_effect=DataError("no")), pytest.raises(DataError):
-            await guest.task
-        assert not guest.folder.path.exists()
+async def test_time_limit_ends_the_wait(page: mock.Mock) -> None:
+    guest = Joined(URL, options={"for": "1h"})
+    await asyncio.wait_for(guest.task, 3600 + MAX_RETRY_S)
+    assert guest.count(Code.TIME_LIMIT_REACHED) and guest.folder.read_origin()
 
-    simulate(scenario)
+
+async def test_node_that_refuses_the_run_leaves_no_folder(founder: RunFolder, page: mock.Mock) -> None:
+    await Joined(founder.path).wait_for(Code.NODE_STARTED)
+    guest = Joined(URL)
+    with mock.patch("spikemesh.run.join.check_join", side_effect=DataError("no")), pytest.raises(DataError):
+        await guest.task
+    assert not guest.folder.path.exists()
 
 
 def test_ticket_that_can_never_work_is_refused_at_once(founder: RunFolder) -> None:
@@ -260,19 +243,16 @@ def test_posted_ticket_has_no_invite_and_no_needless_address(
     assert ticket.peers == (PeerInfo(id=founder.read_genesis().founder, addresses=addresses),)
 
 
-def test_sealer_that_does_not_train_says_that_the_run_has_finished(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        sealer = Joined(
-            create_fake_run(tmp_path / "founder", budget_tokens=3 * ROUND_TOKENS, round_tokens=ROUND_TOKENS).path
-        )
-        await sealer.wait_for(Code.NODE_STARTED)
-        assert not sealer.count(Code.TRAINING_FINISHED)
-        folder = RunFolder(tmp_path / "worker")
-        contact = bootstrap.make_contact(decode_ticket(get_current_ticket(sealer.folder)), folder)
-        stop = asyncio.Event()
-        worker = asyncio.ensure_future(join(folder, contact, stop))
-        await sealer.wait_for(Code.TRAINING_FINISHED)
-        stop.set()
-        await worker
-
-    simulate(scenario)
+async def test_sealer_that_does_not_train_says_that_the_run_has_finished(tmp_path: Path) -> None:
+    sealer = Joined(
+        create_fake_run(tmp_path / "founder", budget_tokens=3 * ROUND_TOKENS, round_tokens=ROUND_TOKENS).path
+    )
+    await sealer.wait_for(Code.NODE_STARTED)
+    assert not sealer.count(Code.TRAINING_FINISHED)
+    folder = RunFolder(tmp_path / "worker")
+    contact = bootstrap.make_contact(decode_ticket(get_current_ticket(sealer.folder)), folder)
+    stop = asyncio.Event()
+    worker = asyncio.ensure_future(join(folder, contact, stop))
+    await sealer.wait_for(Code.TRAINING_FINISHED)
+    stop.set()
+    await worker

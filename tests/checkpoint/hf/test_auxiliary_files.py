@@ -15,7 +15,8 @@ import pytest
 from spikemesh.checkpoint import merge
 from spikemesh.checkpoint.hf import auxiliary_files
 from spikemesh.checkpoint.hf.auxiliary_files import scan_folder
-from spikemesh.errors import CheckpointError, InvalidData
+from spikemesh.checkpoint.io import writer
+from spikemesh.errors import CheckpointError, InvalidData, StoreError
 from spikemesh.utils.files.hub import shorten_cache_paths
 from testbed.machine import IS_WINDOWS, needs_posix
 from tests.checkpoint.files import f32, list_leftovers, read_safetensors, values, write_safetensors
@@ -129,15 +130,6 @@ def test_config_must_be_chosen_if_no_input_has_all_layers(folder: Path) -> None:
         assert read_folder(folder / "out")["config.json"] == read_folder(path)["config.json"]
 
 
-def test_all_files_that_loaders_read_are_copied(folder: Path) -> None:
-    texts = {"config.json": "{}", **dict.fromkeys(EXTRA_FILES, "{}")}
-    a = write_model(folder / "A", texts)
-    b = write_model(folder / "B", texts, value=3)
-    report = merge([a, b], out=folder / "M")
-    assert set(read_folder(report.out)) == {"model.safetensors", *texts}
-    assert report.aux_files.skipped == ()
-
-
 def test_skipped_files_are_reported(folder: Path) -> None:
     skipped = [
         *("README.md", "training_args.bin", "trainer_state.json", "pytorch_model.bin"),
@@ -154,12 +146,7 @@ def test_skipped_files_are_reported(folder: Path) -> None:
     assert set(read_folder(report.out)) == {"model.safetensors", "config.json"}
     assert set(report.aux_files.skipped) == {*skipped, "wandb/", ".git/"}
     assert report.aux_files.submodels == ("checkpoint-5/", "onnx/")
-
-
-def test_single_file_output_reports_skipped_files(folder: Path) -> None:
-    a = write_model(folder / "A", make_aux_files("A", "config.json"))
-    report = merge([a], out=folder / "M.safetensors")
-    assert report.aux_files.skipped == ("config.json",)
+    assert set(merge([a], out=folder / "M.safetensors").aux_files.skipped) == {"config.json", *report.aux_files.skipped}
 
 
 def test_folder_without_config_is_not_copied(folder: Path) -> None:
@@ -351,25 +338,19 @@ def test_file_replaced_by_a_link_after_scan_is_not_copied(folder: Path) -> None:
 
 # ---- output file names -----------------------------------------------------------------------------------------------
 
-NAMES = [
-    ("adapter_model.safetensors", "adapter_model", "adapter_model.safetensors.index.json"),
-    (
-        "diffusion_pytorch_model.safetensors",
-        "diffusion_pytorch_model",
-        "diffusion_pytorch_model.safetensors.index.json",
-    ),
-    (
-        "diffusion_pytorch_model.fp16.safetensors",
-        "diffusion_pytorch_model.fp16",
-        "diffusion_pytorch_model.safetensors.index.fp16.json",
-    ),
-    ("consolidated.safetensors", "consolidated", "consolidated.safetensors.index.json"),
-    ("somebodys_name.safetensors", "somebodys_name", "somebodys_name.safetensors.index.json"),
-]
 
-
-@pytest.mark.parametrize(("weights", "stem", "index"), NAMES)
-def test_common_file_stem_is_kept(folder: Path, weights: str, stem: str, index: str) -> None:
+@pytest.mark.parametrize(
+    ("stem", "index"),
+    [
+        ("adapter_model", "adapter_model.safetensors.index.json"),
+        ("diffusion_pytorch_model", "diffusion_pytorch_model.safetensors.index.json"),
+        ("diffusion_pytorch_model.fp16", "diffusion_pytorch_model.safetensors.index.fp16.json"),
+        ("consolidated", "consolidated.safetensors.index.json"),
+        ("somebodys_name", "somebodys_name.safetensors.index.json"),
+    ],
+)
+def test_common_file_stem_is_kept(folder: Path, stem: str, index: str) -> None:
+    weights = f"{stem}.safetensors"
     config = {"config.json": '{"r": 2}'}
     a = write_model(folder / "A", config, value=1, weights=weights)
     b = write_model(folder / "B", config, value=3, weights=weights)
@@ -485,7 +466,7 @@ def test_force_replaces_previous_output_and_its_aux_files(folder: Path) -> None:
     a = write_model(folder / "A", texts)
     b = write_model(folder / "B", texts, value=3)
     out = merge([a], out=folder / "M", shard_bytes=4).out
-    merge([a, b], out=out, force=True)
+    assert merge([a, b], out=out, force=True).aux_files.skipped == ()
     assert set(read_folder(out)) == {"model.safetensors", *texts} and not list_leftovers(folder)
     c = write_model(folder / "C", {"config.json": "{}"}, value=9)
     before = read_folder(out)
@@ -547,9 +528,6 @@ def test_single_file_is_not_written_next_to_shards(folder: Path) -> None:
 
 @pytest.mark.parametrize("out", ["out", "out.safetensors"])
 def test_unreadable_output_replaces_nothing(folder: Path, monkeypatch: pytest.MonkeyPatch, out: str) -> None:
-    from spikemesh.checkpoint.io import writer
-    from spikemesh.errors import StoreError
-
     a = write_model(folder / "A", {"config.json": "{}"})
     merge([a], out=folder / out)
     before = read_folder(folder)

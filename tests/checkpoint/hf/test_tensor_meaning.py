@@ -160,13 +160,6 @@ def test_swapped_labels_of_timm_and_of_letters_are_found(
         merge([a, b], out=None)
 
 
-@pytest.mark.parametrize("factors", [("hada_w1_a", "hada_w1_b"), ("lokr_w1", "lokr_w2")])
-def test_factors_of_lora_variants_are_not_averaged(factors: tuple[str, str]) -> None:
-    inputs = [{f"layer.{name}": floats(value, 2, 2) for name in factors} for value in (1, 2)]
-    with pytest.raises(CheckpointError, match="PEFT"):
-        merge(inputs, out=None)
-
-
 def test_weight_and_bias_must_come_from_the_same_classes(folder: Path) -> None:
     tensors = {"classifier.weight": floats(1, 2, 4), "classifier.bias": floats(1, 2)}
     a = write_model(folder / "a", tensors, id2label={0: "no", 1: "yes"})

@@ -10,8 +10,8 @@ import pytest
 
 from spikemesh.checkpoint import inspect, merge, verify
 from spikemesh.errors import CheckpointError
-from tests.checkpoint.files import f32, i64, to_torch_tensors, write_safetensors, write_torch
-from tests.checkpoint.test_real_world_cases import merge_and_verify, write
+from tests.checkpoint.files import f32, i64, to_torch_tensors, write, write_safetensors, write_torch
+from tests.checkpoint.test_real_world_cases import merge_and_verify
 
 NAMES = ("fc.weight", "fc.bias", "norm.weight")
 

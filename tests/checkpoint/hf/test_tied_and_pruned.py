@@ -39,27 +39,15 @@ def test_a_tied_weight_is_merged_under_all_its_names() -> None:
 def test_lookalikes_of_tied_or_pruned_weights_are_unchanged() -> None:
     student = "student.embedding.weight"
     teacher = "teacher.embedding.weight"
-    assert (
-        merge_first_values(
-            [make_state_dict(2, student), make_state_dict(4, student)], base=make_state_dict(1, student, teacher)
-        )[teacher]
-        == 1
-    )
-    assert (
-        merge_first_values([make_state_dict(0.25, "w_orig", "w_mask"), make_state_dict(0.75, "w_orig", "w_mask")])[
-            "w_mask"
-        ]
-        == 0.5
-    )
+    students = [make_state_dict(value, student) for value in (2, 4)]
+    assert merge_first_values(students, base=make_state_dict(1, student, teacher))[teacher] == 1
+    soft_masks = [make_state_dict(value, "w_orig", "w_mask") for value in (0.25, 0.75)]
+    assert merge_first_values(soft_masks)["w_mask"] == 0.5
 
 
 def test_tensors_missing_from_base_are_reported() -> None:
-    report = merge(
-        [make_state_dict(2, "w", "ema"), make_state_dict(3, "w", "ema")],
-        base=make_state_dict(1, "w"),
-        method="sum",
-        out=None,
-    )
+    inputs = [make_state_dict(value, "w", "ema") for value in (2, 3)]
+    report = merge(inputs, base=make_state_dict(1, "w"), method="sum", out=None)
     assert report.missing_from_base == ("ema",)
 
 

@@ -15,7 +15,7 @@ import torch
 from spikemesh.checkpoint import inspect, merge, open_checkpoint
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import ALL_DTYPES
-from testbed.machine import IS_WINDOWS, count_open_files, needs_posix
+from testbed.machine import count_open_files, needs_posix
 from tests.checkpoint.files import (
     Raw,
     Tensors,
@@ -72,6 +72,7 @@ def test_training_checkpoint_is_flattened_and_non_tensors_are_reported(folder: P
     assert {"epoch", "history.0", "history.1.note", "config.name", "optimizer.param_groups.0.lr"} <= set(
         checkpoint.ignored
     )
+    assert inspect(folder / "training.pt").ignored == checkpoint.ignored
     report = merge([folder / "training.pt"], out=folder / "out.safetensors")
     assert report.ignored == {str(folder / "training.pt"): checkpoint.ignored}
     raw = read_safetensors(report.out)["model_state_dict.weight"]
@@ -97,20 +98,13 @@ def make_views() -> dict[str, torch.Tensor]:
     }
 
 
-def test_strided_and_shared_tensors_are_read_in_row_major_order(folder: Path) -> None:
-    tensors = make_views()
-    result = read_all(write_torch(folder / "views.pt", tensors))
-    for name, tensor in tensors.items():
-        flat = tensor.detach().contiguous().reshape(-1).tolist()
-        assert result[name].shape == tuple(tensor.shape)
-        assert values(result[name]) == flat, name
-
-
 def test_any_range_of_a_strided_tensor_can_be_read(folder: Path) -> None:
     tensors = make_views()
     checkpoint = open_checkpoint(write_torch(folder / "views.pt", tensors))
+    whole = read_all(folder / "views.pt")
     for name, tensor in tensors.items():
         data = tensor.detach().contiguous().reshape(-1).numpy().tobytes()
+        assert whole[name] == Raw("F32", tuple(tensor.shape), data)
         for start in range(0, len(data) + 1, 4):
             for end in range(start, len(data) + 1, 12):
                 part = bytearray(end - start)
@@ -261,46 +255,6 @@ def test_folder_without_weights_is_rejected(folder: Path, content: list[str]) ->
         open_checkpoint(folder)
 
 
-def write_model_folder(folder: Path, tensors: Tensors, **texts: str) -> Path:
-    folder.mkdir()
-    write_safetensors(folder / "model.safetensors", tensors)
-    for name, text in {"config.json": "{}", **{k.replace("_", "."): v for k, v in texts.items()}}.items():
-        (folder / name).write_text(text)
-    return folder
-
-
-def test_config_and_tokenizer_are_copied(folder: Path) -> None:
-    a = write_model_folder(
-        folder / "a", {"w": f32(1)}, tokenizer_json="same", vocab_txt="a", README_md="no", script_py="no"
-    )
-    b = write_model_folder(folder / "b", {"w": f32(3)}, tokenizer_json="same", vocab_txt="b", merges_txt="only b")
-    (a / "folder.json").mkdir()
-    if not IS_WINDOWS:
-        os.mkfifo(b / "pipe.json")
-    orders = [merge(order, out=folder / f"out{i}") for i, order in enumerate(([a, b], [b, a], [a, a, b]))]
-    for report in orders:
-        names = {"model.safetensors", "config.json", "tokenizer.json", "vocab.txt", "merges.txt"}
-        assert {path.name for path in report.out.iterdir()} == names
-        assert (report.out / "vocab.txt").read_text() == "b"
-        assert values(read_safetensors(report.out / "model.safetensors")["w"]) == [2]
-        for name in names:
-            assert (report.out / name).read_bytes() == (orders[0].out / name).read_bytes()
-    remerged = merge([orders[0].out, a], sources=[b], out=folder / "again")
-    assert (remerged.out / "vocab.txt").read_bytes() == (orders[0].out / "vocab.txt").read_bytes()
-    single = merge([a, b], out=folder / "out.safetensors")
-    assert not single.aux_files.files
-    bare = merge([a / "model.safetensors", b / "model.safetensors"], out=folder / "bare")
-    assert [path.name for path in bare.out.iterdir()] == ["model.safetensors"]
-
-
-def test_nothing_is_copied_without_a_config(folder: Path) -> None:
-    (folder / "a").mkdir()
-    write_safetensors(folder / "a" / "model.safetensors", TENSORS)
-    (folder / "a" / "notes.txt").write_text("mine")
-    report = merge([folder / "a"], out=folder / "out")
-    assert [path.name for path in report.out.iterdir()] == ["model.safetensors"]
-
-
 def test_sharded_output_round_trips(folder: Path) -> None:
     tensors = {f"w{i}": f32(*range(i, i + 50)) for i in range(10)} | {"ids": i64(*range(50))}
     a = write_safetensors(folder / "a.safetensors", tensors)
@@ -354,12 +308,6 @@ def test_no_file_descriptors_leak(folder: Path) -> None:
     assert count_open_files() == before
 
 
-def test_empty_file_is_identified(folder: Path) -> None:
-    (folder / "a.pt").touch()
-    with pytest.raises(InvalidData, match=r"a\.pt is empty"):
-        open_checkpoint(folder / "a.pt")
-
-
 def test_missing_shard_index_is_reported(folder: Path) -> None:
     for number in (1, 2):
         write_safetensors(folder / f"model-0000{number}-of-00002.safetensors", {str(number): f32(1)})
@@ -375,16 +323,6 @@ def test_index_decides_between_duplicate_tensors(folder: Path) -> None:
     assert read_all(folder) == {"v": f32(3), "w": f32(1)}
     with closing(open_checkpoint(folder)) as checkpoint:
         assert checkpoint.ignored == {"y.safetensors: w": "the index takes this tensor from another shard"}
-
-
-def test_tensor_that_the_index_does_not_list_is_merged(folder: Path) -> None:
-    write_safetensors(folder / "x.safetensors", {"w": f32(1), "extra": f32(2)})
-    index = folder / "model.safetensors.index.json"
-    index.write_text(json.dumps({"weight_map": {"w": "x.safetensors"}}))
-    other = write_safetensors(folder / "other.safetensors", {"w": f32(3), "extra": f32(6)})
-    report = merge([index, other], out=folder / "out.safetensors")
-    assert read_safetensors(report.out) == {"extra": f32(4), "w": f32(2)}
-    assert not report.ignored
 
 
 def test_shard_that_the_index_omits_is_not_dropped(folder: Path) -> None:

@@ -76,12 +76,8 @@ def test_malformed_file_is_rejected(kind: str, data: bytes, folder: Path) -> Non
 
 
 @pytest.mark.parametrize("kind", NAMES)
-def test_valid_file_is_readable(kind: str, folder: Path) -> None:
-    assert is_readable(folder / NAMES[kind], VALID[kind])
-
-
-@pytest.mark.parametrize("kind", NAMES)
 def test_every_truncation_is_rejected(kind: str, folder: Path) -> None:
+    assert is_readable(folder / NAMES[kind], VALID[kind])
     for length in range(len(VALID[kind])):
         assert not is_readable(folder / NAMES[kind], VALID[kind][:length]), length
 
@@ -130,13 +126,6 @@ def test_pickled_code_is_never_executed(folder: Path) -> None:
             assert not marker.exists(), name
 
 
-def test_plain_pickle_is_identified(folder: Path) -> None:
-    path = folder / "old.pt"
-    path.write_bytes(b"\x80\x02}q\x00.")  # An empty dictionary, pickled without torch.
-    with pytest.raises(InvalidData, match=r"old\.pt is a plain pickle, which can run arbitrary code .* save it again"):
-        open_checkpoint(path)
-
-
 def test_memory_is_bounded_by_file_size(folder: Path) -> None:
     for param in ATTACKS:
         kind, data = param.values
@@ -181,35 +170,22 @@ def make_pipe(path: Path) -> Path:
     return path
 
 
-@pytest.mark.parametrize(
-    "make",
-    [
-        lambda folder: make_pipe(folder / "a.safetensors"),
-        lambda folder: make_pipe(folder / "a.safetensors.index.json"),
-        lambda folder: make_pipe(folder / "model.safetensors").parent,
-        lambda folder: make_pipe(folder / "any.safetensors").parent,
-        lambda folder: make_pipe(folder / "model.safetensors.index.json").parent,
-        lambda _: Path("/dev/zero"),
-        lambda _: Path(os.devnull),
-        lambda folder: folder / "nothing",
-        lambda folder: folder / "nothing" / "deeper",
-        lambda folder: folder / ("long" * 100),
-        lambda folder: folder / "zero\0byte",
-    ],
-    ids=[
-        "pipe",
-        "index",
-        "folder",
-        "any name",
-        "folder with index",
-        "zero",
-        "null",
-        "nothing",
-        "deeper",
-        "long",
-        "nul",
-    ],
-)
+SPECIAL_PATHS: dict[str, Callable[[Path], Path]] = {
+    "pipe": lambda folder: make_pipe(folder / "a.safetensors"),
+    "index": lambda folder: make_pipe(folder / "a.safetensors.index.json"),
+    "folder": lambda folder: make_pipe(folder / "model.safetensors").parent,
+    "any name": lambda folder: make_pipe(folder / "any.safetensors").parent,
+    "folder with index": lambda folder: make_pipe(folder / "model.safetensors.index.json").parent,
+    "zero": lambda _: Path("/dev/zero"),
+    "null": lambda _: Path(os.devnull),
+    "nothing": lambda folder: folder / "nothing",
+    "deeper": lambda folder: folder / "nothing" / "deeper",
+    "long": lambda folder: folder / ("long" * 100),
+    "nul": lambda folder: folder / "zero\0byte",
+}
+
+
+@pytest.mark.parametrize("make", SPECIAL_PATHS.values(), ids=SPECIAL_PATHS)
 def test_special_and_missing_files_fail_without_blocking(make: Callable[[Path], Path], folder: Path) -> None:
     path = make(folder)
     with time_limit(HANG_S):

@@ -28,7 +28,7 @@ from spikemesh.run.restore.points import list_points
 from spikemesh.swarm.codec import decode_buffers
 from tests.diloco.attached.support import Loop, make_model
 from tests.support.logs import find_logged, list_logged_field
-from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
+from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
 
@@ -53,7 +53,7 @@ def make_normed(seed: int = 0) -> Loop:
     return Loop(model)
 
 
-def test_friend_who_takes_no_step_gets_the_same_model(tmp_path: Path, caplog: Log, run: Run) -> None:  # noqa: F811
+def test_friend_who_takes_no_step_gets_the_same_model(tmp_path: Path, caplog: Log, run: Run) -> None:
     creator = make_normed()
     friend = make_normed(seed=1)
     buckets = [tmp_path / "bucket"]
@@ -179,7 +179,7 @@ def make_unusual(seed: int) -> nn.Module:
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_any_buffer_is_accepted(tmp_path: Path, caplog: Log, run: Run) -> None:  # noqa: F811
+def test_any_buffer_is_accepted(tmp_path: Path, caplog: Log, run: Run) -> None:
     """The second model gets the buffers from the initial weights, and the third from an update."""
     first, second, third, changed = (Loop(make_unusual(seed)) for seed in range(4))
     names = [name for name, _ in first.model.named_buffers() if name not in ("b_huge", "on_meta")]
@@ -235,11 +235,7 @@ class Distilled(nn.Module):
 
 @pytest.mark.parametrize("is_shared", [True, False])
 def test_teacher_is_exported_as_it_was_trained(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: Log,
-    run: Run,  # noqa: F811
-    is_shared: bool,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: Log, run: Run, is_shared: bool
 ) -> None:
     if not is_shared:
         monkeypatch.setattr(description, "MAX_TOTAL_BUFFER_BYTES", 0)
@@ -256,7 +252,7 @@ def test_teacher_is_exported_as_it_was_trained(
     assert_same_state(load_file(tmp_path / "out.safetensors"), loop.model)
 
 
-def test_each_local_tensor_that_differs_is_named(tmp_path: Path, caplog: Log, run: Run) -> None:  # noqa: F811
+def test_each_local_tensor_that_differs_is_named(tmp_path: Path, caplog: Log, run: Run) -> None:
     def make(seed: int) -> Loop:
         model = make_model()
         model.large = nn.Parameter(torch.ones(description.MIN_FROZEN_BYTES), requires_grad=False)
@@ -317,7 +313,7 @@ def test_joining_does_not_download_the_base_model(tmp_path: Path) -> None:
     assert RunFolder(tmp_path).read_genesis().init_bytes < 1.3 * adapter.nbytes
 
 
-def test_unseeded_lora_classifier_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: Run) -> None:  # noqa: F811
+def test_unseeded_lora_classifier_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
     """As in DistilBERT, the random head is larger than the frozen parameters that are shared."""
     monkeypatch.setattr(description, "MIN_FROZEN_BYTES", 100)
     monkeypatch.setattr(description, "FROZEN_SHARE", 0)

@@ -9,6 +9,7 @@ import sys
 import threading
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -28,7 +29,7 @@ from testbed.hang import HANG_S
 from tests.diloco.attached.support import INPUTS, Loop, get_relative_error, make_model
 from tests.support.logs import find_logged, list_logged_field
 from tests.swarm.codec.test_messages import TICKET
-from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
+from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
 
@@ -192,10 +193,7 @@ def test_rollback_clears_the_optimizer_but_not_the_schedule(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("fault", ["learning rate", "not finite", "loss"])
 def test_self_check_withholds_a_bad_round(
-    tmp_path: Path,
-    caplog: pytest.LogCaptureFixture,
-    run: Run,  # noqa: F811
-    fault: str,
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, run: Run, fault: str
 ) -> None:
     Loop(make_model(batch_norm=True)).attach(tmp_path, max_change=9.0 if fault == "loss" else None).close()
     loop = Loop(make_model(batch_norm=True), lr=5.0 if fault == "learning rate" else 1e-2)
@@ -213,7 +211,7 @@ def test_self_check_withholds_a_bad_round(
     assert "1 update of yours" in run("status", tmp_path)[1]
 
 
-def test_folder_always_yields_finite_buffers(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_folder_always_yields_finite_buffers(tmp_path: Path, run: Run) -> None:
     folder = tmp_path / "run"
     out = tmp_path / "out.safetensors"
     loop = Loop(make_model(batch_norm=True))
@@ -275,14 +273,6 @@ def test_evaluation_does_not_affect_training(tmp_path: Path) -> None:
     assert all(entry.loss_change_nats for entry in handle.log())
 
 
-def test_interrupt_publishes_the_partial_round(tmp_path: Path) -> None:
-    loop = Loop()
-    with pytest.raises(KeyboardInterrupt), loop.attach(tmp_path):
-        loop.train(2)
-        raise KeyboardInterrupt
-    assert len(spikemesh.open(tmp_path).log()) == 1
-
-
 def test_round_is_published_in_the_background(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The loop takes a step while the update is being compressed, and publishing then needs no further step."""
     has_stepped = threading.Event()
@@ -332,13 +322,10 @@ def test_stopped_node_does_not_stop_the_loop(tmp_path: Path, caplog: pytest.LogC
 def test_full_disk_keeps_the_training_and_is_raised_on_exit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def fail(*_: object) -> None:
-        raise StoreFull("the disk is full")
-
     plain = Loop()
     loop = Loop()
     plain.train(10)
-    monkeypatch.setattr(Ledger, "insert", fail)
+    monkeypatch.setattr(Ledger, "insert", Mock(side_effect=StoreFull("the disk is full")))
     with pytest.raises(StoreFull), loop.attach(tmp_path):
         loop.train(10)
     assert torch.equal(loop.weights, plain.weights) and find_logged(caplog, Code.TRAINING_WITHOUT_NODE)

@@ -17,7 +17,7 @@ from spikemesh.notices import Code, Notice
 from testbed import hang
 from tests.diloco.attached.support import LOOPBACK, Loop
 from tests.support.logs import find_logged
-from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
+from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
 
@@ -65,11 +65,7 @@ def has_ada_trained_alone(folder: Path) -> bool:
 
 @pytest.mark.parametrize("is_split", [True, False])
 def test_worker_that_waits_in_close_notices_who_trains_on_alone(
-    tmp_path: Path,
-    caplog: pytest.LogCaptureFixture,
-    run: Run,  # noqa: F811
-    *,
-    is_split: bool,
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, run: Run, *, is_split: bool
 ) -> None:
     """The order of the updates depends on the machine. On a small held-out batch, some orders look harmful."""
     mine = Classifier("me", FIRST_HALF if is_split else MIXED, num_held_out=1024)

@@ -185,10 +185,7 @@ def test_loop_can_go_on_after_an_error_in_evaluate(tmp_path: Path) -> None:
 def test_borrowed_weights_are_never_published(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ctrl-C arrives just before the model gets its own weights back from an evaluation."""
 
-    def interrupt(_: object) -> None:
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr("spikemesh.diloco.attached.model.AttachedModel.unstash", interrupt)
+    monkeypatch.setattr(AttachedModel, "unstash", Mock(side_effect=KeyboardInterrupt))
     loop = Loop()
     with pytest.raises(KeyboardInterrupt), loop.attach(tmp_path, evaluate=loop.compute_loss):
         loop.train(4)

@@ -14,7 +14,7 @@ from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 import spikemesh
 from spikemesh.errors import ModelMismatch
 from tests.diloco.attached.support import LOOPBACK, Loop
-from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
+from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
 
@@ -75,7 +75,7 @@ def test_interrupted_cell_runs_again(tmp_path: Path, *, keeps_model: bool) -> No
     "options",
     [{}, {"use_dora": True, "modules_to_save": ["ln_f"], "bias": "lora_only"}, {"target_modules": ["wpe", "c_fc"]}],
 )
-def test_lora_run_exports_an_adapter(tmp_path: Path, run: Run, options: dict[str, Any]) -> None:  # noqa: F811
+def test_lora_run_exports_an_adapter(tmp_path: Path, run: Run, options: dict[str, Any]) -> None:
     model = make_lora(**options)
     folder = tmp_path / "run"
     out = tmp_path / "adapter"

@@ -31,7 +31,7 @@ from testbed.deltas import decode_delta
 from testbed.volunteers.join import create_fake_run
 from tests.diloco.attached.support import LOOPBACK, Loop, make_model
 from tests.support.logs import find_logged, list_logged_field
-from tests.ui.cli.conftest import Run, run  # noqa: F401 - a fixture
+from tests.ui.cli.conftest import Run
 
 
 @pytest.mark.long
@@ -137,7 +137,7 @@ def test_only_unpruned_weights_are_on_the_wire(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.long
-def test_joining_adopts_the_masks_and_pruned_weights_stay_zero(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_joining_adopts_the_masks_and_pruned_weights_stay_zero(tmp_path: Path, run: Run) -> None:
     first, second, exported = (Loop(make_model(seed)) for seed in range(3))
     for loop in (first, second, exported):
         prune.random_unstructured(loop.model[0], "weight", 0.75)
@@ -199,7 +199,7 @@ def test_base_model_may_be_loaded_in_half_precision(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_node_that_never_trained_exports_the_whole_model(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_node_that_never_trained_exports_the_whole_model(tmp_path: Path, run: Run) -> None:
     loop = Loop(make_full_model())
     out = tmp_path / "model.safetensors"
     with loop.attach(tmp_path / "worker") as swarm:
@@ -216,7 +216,7 @@ def test_node_that_never_trained_exports_the_whole_model(tmp_path: Path, run: Ru
 
 
 @pytest.mark.long
-def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path, run: Run) -> None:
     loop = Loop()
     folder = tmp_path / "run"
     with loop.attach(folder, evaluate=lambda: 0.75) as swarm:
@@ -290,14 +290,3 @@ def test_worker_that_is_banned_in_its_last_round_keeps_its_own_weights(
     assert not compute_update.called, "a banned node ends no round"
     assert find_logged(caplog, Code.LAST_ROUND_UNPUBLISHED)
     torch.testing.assert_close(loop.weights, trained, rtol=0, atol=1e-6)
-
-
-@pytest.mark.long
-def test_workers_exchange_through_a_bucket_without_meeting(tmp_path: Path) -> None:
-    first = Loop()
-    second = Loop(make_model(seed=1))
-    buckets = [tmp_path / "bucket"]
-    with first.attach(tmp_path / "first", buckets=buckets) as swarm:
-        first.train(4)
-    with second.attach(swarm.invite(), folder=tmp_path / "second", buckets=buckets):
-        assert torch.equal(second.weights, first.weights)

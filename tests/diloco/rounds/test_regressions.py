@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.node import Node
 from spikemesh.utils.units import BITS_PER_BYTE, LossUnit
-from testbed.simulator.cluster import USER_PAUSE, Cluster, LimitedRounds, run_in_cluster
+from testbed.simulator.cluster import USER_PAUSE, Cluster, LimitedRounds
 from testbed.simulator.fixtures import THETA0, make_entry, make_pool_update, make_update, peer_id
 from testbed.simulator.guests import PUBLIC_GENESIS
 
@@ -27,10 +28,9 @@ ME, ADA, BOB, CY, DI, HOSTILE = range(len(NAMES))
 class Watched:
     """A node whose model has the losses that the test dictates."""
 
-    def __init__(self, node: Node, folder: Path, unit: LossUnit) -> None:
+    def __init__(self, node: Node, folder: Path) -> None:
         self.node = node
-        self.folder = folder
-        self.detector = RegressionDetector(node, folder, unit)
+        self.detector = RegressionDetector(node, folder, BITS_PER_BYTE)
         self.initial_loss = 5.0
 
     def add(self, *workers: int, **fields: Any) -> list[Record]:
@@ -51,11 +51,14 @@ class Watched:
         return self.detector.describe_regression()
 
 
-def watch(folder: Path, scenario: Callable[[Watched], Awaitable[None]], *, is_attached: bool = False) -> None:
-    async def start(cluster: Cluster) -> None:
-        await scenario(Watched(await cluster.start(ME), folder, LossUnit() if is_attached else BITS_PER_BYTE))
+@pytest.fixture
+def watched(cluster: Cluster, tmp_path: Path) -> AbstractAsyncContextManager[Watched]:
+    @asynccontextmanager
+    async def start() -> AsyncIterator[Watched]:
+        async with cluster:
+            yield Watched(await cluster.start(ME), tmp_path)
 
-    run_in_cluster(None, start)
+    return start()
 
 
 @pytest.mark.parametrize(
@@ -76,17 +79,15 @@ def watch(folder: Path, scenario: Callable[[Watched], Awaitable[None]], *, is_at
         (True, 2.3, [0.1, float("nan"), 2.0], True),
     ],
 )
-def test_only_a_clear_rise_above_the_best_counts(
-    tmp_path: Path, initial_loss: float, losses: list[float], *, is_attached: bool, is_worse: bool
+async def test_only_a_clear_rise_above_the_best_counts(
+    watched: Watched, tmp_path: Path, initial_loss: float, losses: list[float], is_attached: bool, is_worse: bool
 ) -> None:
-    async def scenario(watched: Watched) -> None:
-        watched.initial_loss = initial_loss
-        for loss in losses:
-            watched.add(ADA)
-            warning = watched.measure(loss)
-        assert bool(warning) == is_worse
-
-    watch(tmp_path, scenario, is_attached=is_attached)
+    watched.detector = RegressionDetector(watched.node, tmp_path, LossUnit() if is_attached else BITS_PER_BYTE)
+    watched.initial_loss = initial_loss
+    for loss in losses:
+        watched.add(ADA)
+        warning = watched.measure(loss)
+    assert bool(warning) == is_worse
 
 
 @pytest.mark.parametrize(
@@ -101,140 +102,125 @@ def test_only_a_clear_rise_above_the_best_counts(
         ([HOSTILE], {}, {"names": ("[2Jrm",)}),
     ],
 )
-def test_cause_follows_from_the_updates_since_the_best(
-    tmp_path: Path, workers: list[int], fields: dict[str, Any], cause: dict[str, Any]
+async def test_cause_follows_from_the_updates_since_the_best(
+    watched: Watched, workers: list[int], fields: dict[str, Any], cause: dict[str, Any]
 ) -> None:
-    async def scenario(watched: Watched) -> None:
-        watched.add(ADA, DI, DI, DI, ME, loss_change=-9.0)
-        watched.measure(2.0)
-        watched.add(*workers, **fields)
-        warning = watched.measure(3.0)
-        assert warning is not None and warning.code == Code.LOSS_RISEN and warning.hint
-        assert {name: warning.fields[name] for name in cause} == cause
-
-    watch(tmp_path, scenario)
+    watched.add(ADA, DI, DI, DI, ME, loss_change=-9.0)
+    watched.measure(2.0)
+    watched.add(*workers, **fields)
+    warning = watched.measure(3.0)
+    assert warning is not None and warning.code == Code.LOSS_RISEN and warning.hint
+    assert {name: warning.fields[name] for name in cause} == cause
 
 
 @pytest.mark.parametrize(("workers", "is_simultaneous"), [([ADA, BOB, ME, ADA, BOB], True), ([ADA] * 5, False)])
-def test_simultaneous_updates_may_have_overshot(tmp_path: Path, workers: list[int], *, is_simultaneous: bool) -> None:
-    async def scenario(watched: Watched) -> None:
-        watched.measure(2.0)
-        watched.add(*workers, loss_change=-0.1)
-        text = str(watched.measure(3.0))
-        assert ("overshot" in text) == is_simultaneous
-        assert ("probably on different data" in text) != is_simultaneous
+async def test_simultaneous_updates_may_have_overshot(
+    watched: Watched, workers: list[int], is_simultaneous: bool
+) -> None:
+    watched.measure(2.0)
+    watched.add(*workers, loss_change=-0.1)
+    text = str(watched.measure(3.0))
+    assert ("overshot" in text) == is_simultaneous
+    assert ("probably on different data" in text) != is_simultaneous
 
-    watch(tmp_path, scenario)
 
-
-def test_cause_names_the_guests_in_pools(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        watched = Watched(await cluster.start(ME), tmp_path, BITS_PER_BYTE)
-        ledger = watched.node.ledger
-        watched.measure(2.0)
-        for seq, (guest, num_updates) in enumerate([(BOB, 1), (ADA, 2), (ADA, 3)], 1):
-            entry = make_entry(peer_id(guest), seq, num_updates, name=NAMES[guest])
-            record, delta = make_pool_update(ME, seq, [entry], run_id=ledger.run_id, clock=seq, loss_change=0.3)
-            ledger.insert([record], {record.body.delta_hash: delta})
-        cause = {"names": ("ada", "bob"), "num_own_updates": 0, "num_lone_updates": 5, "is_seen_by_all": True}
-        fields = watched.measure(3.0).fields
-        assert {name: fields[name] for name in cause} == cause
-
-    run_in_cluster(None, scenario, genesis=PUBLIC_GENESIS)
+@pytest.mark.genesis(PUBLIC_GENESIS)
+async def test_cause_names_the_guests_in_pools(cluster: Cluster, tmp_path: Path) -> None:
+    watched = Watched(await cluster.start(ME), tmp_path)
+    ledger = watched.node.ledger
+    watched.measure(2.0)
+    for seq, (guest, num_updates) in enumerate([(BOB, 1), (ADA, 2), (ADA, 3)], 1):
+        entry = make_entry(peer_id(guest), seq, num_updates, name=NAMES[guest])
+        record, delta = make_pool_update(ME, seq, [entry], run_id=ledger.run_id, clock=seq, loss_change=0.3)
+        ledger.insert([record], {record.body.delta_hash: delta})
+    cause = {"names": ("ada", "bob"), "num_own_updates": 0, "num_lone_updates": 5, "is_seen_by_all": True}
+    fields = watched.measure(3.0).fields
+    assert {name: fields[name] for name in cause} == cause
 
 
 @pytest.mark.parametrize(("is_guest", "has_own_data"), [(True, False), (True, True), (False, False)])
-def test_guest_is_warned_only_if_it_brings_its_own_data(tmp_path: Path, is_guest: bool, has_own_data: bool) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        node = await (cluster.start(BOB, invite=None) if is_guest else cluster.start(BOB))
-        worker = Worker(node=node, loop=lambda _: asyncio.sleep(0), folder=tmp_path, has_own_data=has_own_data)
-        watched = Watched(node, tmp_path, BITS_PER_BYTE)
-        worker.detector = watched.detector
-        watched.measure(2.0)
-        record, delta = make_pool_update(ME, 1, [make_entry(peer_id(ADA), 1)], run_id=node.ledger.run_id)
-        node.ledger.insert([record], {record.body.delta_hash: delta})
-        assert watched.measure(3.0)
-        assert bool(worker.statistics().notices) == (has_own_data or not is_guest)
+@pytest.mark.genesis(PUBLIC_GENESIS)
+async def test_guest_is_warned_only_if_it_brings_its_own_data(
+    cluster: Cluster, tmp_path: Path, is_guest: bool, has_own_data: bool
+) -> None:
+    node = await (cluster.start(BOB, invite=None) if is_guest else cluster.start(BOB))
+    worker = Worker(node=node, loop=lambda _: asyncio.sleep(0), folder=tmp_path, has_own_data=has_own_data)
+    watched = Watched(node, tmp_path)
+    worker.detector = watched.detector
+    watched.measure(2.0)
+    record, delta = make_pool_update(ME, 1, [make_entry(peer_id(ADA), 1)], run_id=node.ledger.run_id)
+    node.ledger.insert([record], {record.body.delta_hash: delta})
+    assert watched.measure(3.0)
+    assert bool(worker.statistics().notices) == (has_own_data or not is_guest)
 
-    run_in_cluster(None, scenario, genesis=PUBLIC_GENESIS)
 
-
-def test_warning_ends_as_soon_as_the_admin_removes_an_update(tmp_path: Path) -> None:
-    async def scenario(watched: Watched) -> None:
-        watched.add(ME)
-        watched.measure(2.0)
-        (harmful,) = watched.add(ADA)
-        assert watched.measure(3.0)
-        await watched.node.admin.apply(Retract((harmful.id,)))
-        assert watched.detector.describe_regression() is None
-
-    watch(tmp_path, scenario)
+async def test_warning_ends_as_soon_as_the_admin_removes_an_update(watched: Watched) -> None:
+    watched.add(ME)
+    watched.measure(2.0)
+    (harmful,) = watched.add(ADA)
+    assert watched.measure(3.0)
+    await watched.node.admin.apply(Retract((harmful.id,)))
+    assert watched.detector.describe_regression() is None
 
 
 @pytest.mark.parametrize("change", ["nothing", "data", "damage", "retraction", "rollback"])
-def test_best_loss_survives_a_restart_unless_it_is_void(tmp_path: Path, change: str) -> None:
-    async def scenario(watched: Watched) -> None:
-        first, second = watched.add(ME, ME)
-        watched.measure(2.0)
-        watched.detector = RegressionDetector(watched.node, tmp_path, BITS_PER_BYTE)
-        admin = watched.node.admin
-        assert admin is not None
-        if change == "data":
-            watched.initial_loss += 0.01
-        elif change == "damage":
-            (tmp_path / FILE_NAME).write_bytes((tmp_path / FILE_NAME).read_bytes().replace(b"\x40\x00", b"\x3f\x00"))
-        elif change != "nothing":
-            await admin.apply(Retract((first.id,)) if change == "retraction" else Rollback(second.id))
+async def test_best_loss_survives_a_restart_unless_it_is_void(watched: Watched, tmp_path: Path, change: str) -> None:
+    first, second = watched.add(ME, ME)
+    watched.measure(2.0)
+    watched.detector = RegressionDetector(watched.node, tmp_path, BITS_PER_BYTE)
+    admin = watched.node.admin
+    assert admin is not None
+    if change == "data":
+        watched.initial_loss += 0.01
+    elif change == "damage":
+        (tmp_path / FILE_NAME).write_bytes((tmp_path / FILE_NAME).read_bytes().replace(b"\x40\x00", b"\x3f\x00"))
+    elif change != "nothing":
+        await admin.apply(Retract((first.id,)) if change == "retraction" else Rollback(second.id))
+    watched.add(ADA)
+    assert bool(watched.measure(3.0)) == (change == "nothing")
+    watched.add(ADA)
+    assert watched.measure(4.0)
+
+
+async def test_finished_worker_measures_each_change_within_its_time_budget(watched: Watched, tmp_path: Path) -> None:
+    node = watched.node
+    times_s: list[float] = []
+    pause: list[Notice | None] = [None]
+    duration_s = 0.5
+
+    def evaluate(theta: object) -> float:
+        if theta is not THETA0:
+            times_s.append(node.clock.monotonic_s())
+        return 1.0
+
+    async def check_loss(detector: RegressionDetector) -> None:
+        now_s = node.clock.monotonic_s()
+        with pytest.MonkeyPatch.context() as patch:  # Virtual time stands still during a call.
+            before = len(times_s)
+            patch.setattr(node.clock, "monotonic_s", lambda: now_s + duration_s * (len(times_s) - before))
+            detector.check(evaluate)
+
+    worker = Worker(
+        node=node,
+        loop=lambda _: asyncio.sleep(0),
+        folder=tmp_path,
+        get_pause_reason=lambda: pause[0],
+        check_loss=check_loss,
+    )
+    worker.rounds = LimitedRounds(0, node=node, folder=tmp_path, get_pause_reason=lambda: pause[0])
+    await worker.run()
+    waiting = asyncio.ensure_future(worker.wait_until_unfinished())
+    await asyncio.sleep(100)
+    assert len(times_s) == 1, "the model has not changed"
+    for _ in range(100):
         watched.add(ADA)
-        assert bool(watched.measure(3.0)) == (change == "nothing")
-        watched.add(ADA)
-        assert watched.measure(4.0)
+        await asyncio.sleep(1)
+    await asyncio.sleep(100)
+    assert len(times_s) <= 2 + 100 * MAX_CHECK_TIME_FRACTION / duration_s
+    assert worker.detector.losses[-1].num_updates == 100
 
-    watch(tmp_path, scenario)
-
-
-def test_finished_worker_measures_each_change_within_its_time_budget(tmp_path: Path) -> None:
-    async def scenario(watched: Watched) -> None:
-        node = watched.node
-        times_s: list[float] = []
-        pause: list[Notice | None] = [None]
-        duration_s = 0.5
-
-        def evaluate(theta: object) -> float:
-            if theta is not THETA0:
-                times_s.append(node.clock.monotonic_s())
-            return 1.0
-
-        async def check_loss(detector: RegressionDetector) -> None:
-            now_s = node.clock.monotonic_s()
-            with pytest.MonkeyPatch.context() as patch:  # Virtual time stands still during a call.
-                before = len(times_s)
-                patch.setattr(node.clock, "monotonic_s", lambda: now_s + duration_s * (len(times_s) - before))
-                detector.check(evaluate)
-
-        worker = Worker(
-            node=node,
-            loop=lambda _: asyncio.sleep(0),
-            folder=tmp_path,
-            get_pause_reason=lambda: pause[0],
-            check_loss=check_loss,
-        )
-        worker.rounds = LimitedRounds(0, node=node, folder=tmp_path, get_pause_reason=lambda: pause[0])
-        await worker.run()
-        waiting = asyncio.ensure_future(worker.wait_until_unfinished())
-        await asyncio.sleep(100)
-        assert len(times_s) == 1, "the model has not changed"
-        for _ in range(100):
-            watched.add(ADA)
-            await asyncio.sleep(1)
-        await asyncio.sleep(100)
-        assert len(times_s) <= 2 + 100 * MAX_CHECK_TIME_FRACTION / duration_s
-        assert worker.detector.losses[-1].num_updates == 100
-
-        pause[0] = USER_PAUSE
-        watched.add(ADA)
-        await asyncio.sleep(100)
-        assert worker.detector.losses[-1].num_updates == 100
-        waiting.cancel()
-
-    watch(tmp_path, scenario)
+    pause[0] = USER_PAUSE
+    watched.add(ADA)
+    await asyncio.sleep(100)
+    assert worker.detector.losses[-1].num_updates == 100
+    waiting.cancel()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import platform
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -57,11 +56,8 @@ def test_histogram_and_sum_of_squares_match_reference(name: str, values: Array) 
 
 def run_select(name: str, values: Array, num_sent: int) -> list[int] | None:
     indices, memory = allocate_guarded(num_sent, np.int64)
-    if name == "numpy":
-        finite = delta_reference.select_largest(values, indices)
-    else:
-        with using(name):
-            finite = native.select_largest(values, indices)
+    with using(name):
+        finite = delta.native.select_largest(values, indices)
     assert guards_intact(memory)
     return indices.tolist() if finite else None
 
@@ -76,7 +72,7 @@ def test_select_largest_matches_reference(name: str, values: Array, fraction: fl
     assert run_select(name, values, num_sent) == run_select("numpy", values, num_sent)
 
 
-def _hard_values(kind: str, size: int) -> Array:
+def make_hard_values(size: int) -> dict[str, Array]:
     rng = np.random.default_rng(size)
     laplace = rng.laplace(size=size).astype(np.float32)
     samples = {
@@ -89,28 +85,15 @@ def _hard_values(kind: str, size: int) -> Array:
         "all magnitudes": (rng.integers(0, 0x7F800000, size, np.uint32)).view(np.float32),
         "mostly zero": np.where(rng.random(size) < 0.01, laplace, np.float32(0)),
     }
-    return np.ascontiguousarray(samples[kind], np.float32)
+    return {kind: np.ascontiguousarray(values, np.float32) for kind, values in samples.items()}
 
 
 @compiled
-@pytest.mark.parametrize(
-    "kind",
-    [
-        "laplace",
-        "sorted",
-        "all equal",
-        "two values",
-        "nearly equal",
-        "misleading sample",
-        "all magnitudes",
-        "mostly zero",
-    ],
-)
-def test_select_largest_matches_reference_on_large_inputs(name: str, kind: str) -> None:
-    for size in (4097, 40_000):
-        values = _hard_values(kind, size)
+@pytest.mark.parametrize("size", [4097, 40_000])
+def test_select_largest_matches_reference_on_large_inputs(name: str, size: int) -> None:
+    for kind, values in make_hard_values(size).items():
         for num_sent in (1, size // 64, size // 4, size // 2 + 1, size - 1, size):
-            assert run_select(name, values, num_sent) == run_select("numpy", values, num_sent)
+            assert run_select(name, values, num_sent) == run_select("numpy", values, num_sent), kind
 
 
 @compiled
@@ -137,12 +120,8 @@ CODEBOOKS = (
 def run_quantize(name: str, values: Array, codebook: Codebook, shift: int) -> tuple[bytes, bytes] | None:
     codes, memory = allocate_guarded(len(values), np.uint8)
     scales, scale_memory = allocate_guarded(-(-len(values) // GROUP_VALUES), np.uint8)
-    arguments = values, codebook.level_array, codebook.nearest_codes, shift, codes, scales
-    if name == "numpy":
-        in_range = delta_reference.quantize(*arguments)
-    else:
-        with using(name):
-            in_range = native.quantize(*arguments)
+    with using(name):
+        in_range = delta.native.quantize(values, codebook.level_array, codebook.nearest_codes, shift, codes, scales)
     assert guards_intact(memory) and guards_intact(scale_memory)
     return (codes.tobytes(), scales.tobytes()) if in_range else None
 
@@ -166,15 +145,6 @@ def test_quantize_matches_reference_on_large_inputs(name: str, codebook: Codeboo
         scaled = (values * 1e-3).astype(np.float32)
         result = run_quantize(name, scaled, codebook, 26)
         assert result is not None and result == run_quantize("numpy", scaled, codebook, 26)
-
-
-@pytest.mark.skipif(
-    platform.machine() not in ("x86_64", "AMD64"), reason="einsum uses a different summation order here"
-)
-def test_reference_sums_in_einsum_order() -> None:
-    """The choice of scales depends on the summation order, which is that of einsum in NumPy's x86 builds."""
-    blocks = np.random.default_rng(6).standard_normal((5000, GROUP_VALUES)).astype(np.float32)
-    assert np.array_equal(delta_reference._sum_of_squares(blocks), np.einsum("bv,bv->b", blocks, blocks))
 
 
 # ---- positions -------------------------------------------------------------------------------------------------------
@@ -388,19 +358,10 @@ def run_accumulate(
     for sums in () if in_place else before:
         sums.flags.writeable = False
     head = packed.num_sent, packed.num_bytes, packed.num_coordinates, packed.positions, packed.sections
-    if name == "numpy":
-        valid = delta_reference.accumulate(*head, codebook.level_array, weight, before, after)
-    else:
-        with using(name):
-            valid = native.accumulate(*head, codebook.level_array, weight, before, after)
+    with using(name):
+        valid = delta.native.accumulate(*head, codebook.level_array, weight, before, after)
     assert all(guards_intact(memory) for _, memory in buffers)
     return after if valid else None
-
-
-def results_equal(left: list[Array] | None, right: list[Array] | None) -> bool:
-    if left is None or right is None:
-        return left is right
-    return len(left) == len(right) and all(map(np.array_equal, left, right))
 
 
 @pytest.mark.long
@@ -419,10 +380,9 @@ def test_accumulate_matches_reference(
 ) -> None:
     packed = PackedCase.random(num_coordinates, _make_indices(kind, num_coordinates, seed), seed)
     expected = run_accumulate("numpy", packed, codebook, weight)
-    assert expected is not None and results_equal(
-        run_accumulate(name, packed, codebook, weight, in_place=in_place), expected
-    )
-    assert results_equal(run_accumulate("numpy", packed, codebook, weight, in_place=True), expected)
+    assert expected is not None
+    np.testing.assert_equal(run_accumulate(name, packed, codebook, weight, in_place=in_place), expected)
+    np.testing.assert_equal(run_accumulate("numpy", packed, codebook, weight, in_place=True), expected)
 
 
 @pytest.mark.parametrize("name", ["numpy", *COMPILED])

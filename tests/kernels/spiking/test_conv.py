@@ -51,8 +51,7 @@ def test_kernels_match_torch(name: str, channels: int, length: int, batch: int, 
 
 def test_results_do_not_depend_on_thread_count() -> None:
     inputs = draw_inputs(channels=7, length=2500, batch=64, taps=3)  # This is large enough for two threads.
-    for one, other in zip(run_kernels(*inputs, num_threads=1), run_kernels(*inputs, num_threads=2), strict=True):
-        assert np.array_equal(one, other)
+    np.testing.assert_equal(run_kernels(*inputs, num_threads=2), run_kernels(*inputs, num_threads=1))
 
 
 def test_rejects_mismatched_arrays() -> None:

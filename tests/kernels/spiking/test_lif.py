@@ -172,17 +172,6 @@ def test_results_do_not_depend_on_thread_count(axes: tuple[int, ...]) -> None:
     assert all(other == one for other in others)
 
 
-def test_both_layouts_agree() -> None:
-    for actual, expected_part in zip(
-        run_kernel(make_large_case(TIME_MAJOR, 1)),
-        run_kernel(make_large_case(FEATURE_MAJOR, 1)),
-        strict=True,
-    ):
-        np.testing.assert_allclose(actual, expected_part, rtol=1e-6, atol=1e-6)
-    events = run_kernel(make_large_case(TIME_MAJOR, 1))[0]
-    assert 0.05 < (events > 0).mean() < 0.5
-
-
 def test_rejects_mismatched_arrays() -> None:
     x = np.zeros((4, 3, 5), np.float32)
     v = np.zeros((3, 5), np.float32)

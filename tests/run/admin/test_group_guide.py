@@ -1,7 +1,5 @@
 """Run every command of docs/how-to/group.md, in order, on a real group."""
 
-# ruff: noqa: F811  Fixtures are imported by name.
-
 from __future__ import annotations
 
 import re
@@ -18,7 +16,7 @@ from spikemesh.run.merged_weights import read_merged_weights, read_records
 from tests.run.admin.group import get_digest, get_key, start_group, wait_for_same_records
 from tests.run.moderated import create_tiny_run
 from tests.test_docs_examples import ROOT, SHELL_BLOCK
-from tests.ui.cli.conftest import Run, run  # noqa: F401
+from tests.ui.cli.conftest import Run
 from tests.ui.cli.test_membership import short_join  # noqa: F401
 
 EXTRA_FLAGS = {

@@ -43,6 +43,11 @@ def test_useless_or_harmful_change_is_refused(changes: Settings) -> None:
         make_draft(INITIAL, Steer(changes), None)
 
 
+def make_curve(losses: list[float]) -> list[ValidationPoint]:
+    numbered = enumerate(losses, 1)
+    return [ValidationPoint(num_tokens=100 * n, bits_per_byte=loss, digest="", signer="") for n, loss in numbered]
+
+
 @pytest.mark.parametrize(
     ("losses", "change", "advice"),
     [
@@ -56,10 +61,7 @@ def test_useless_or_harmful_change_is_refused(changes: Settings) -> None:
 )
 def test_advice_after_a_spike(losses: list[float], change: dict | None, advice: tuple | None) -> None:
     """The points are 100 tokens apart, and the change lies between the second and the third."""
-    curve = [
-        ValidationPoint(num_tokens=100 * number, bits_per_byte=loss, digest="", signer="")
-        for number, loss in enumerate(losses, 1)
-    ]
+    curve = make_curve(losses)
     changes = [] if change is None else [SettingsChange(number=1, num_tokens=250, text="", **change)]
     fields = {"pooling": None, "num_tokens": 999, "num_banned_tokens": 0}
     notice = find_divergence(SimpleNamespace(validation_curve=curve, changes=changes, learning_rate=0.3, **fields))
@@ -68,10 +70,7 @@ def test_advice_after_a_spike(losses: list[float], change: dict | None, advice: 
 
 @pytest.mark.parametrize("has_new_dataset", [False, True])
 def test_advice_names_a_new_dataset_as_a_harmless_cause(has_new_dataset: bool) -> None:
-    curve = [
-        ValidationPoint(num_tokens=100 * number, bits_per_byte=loss, digest="", signer="")
-        for number, loss in enumerate([1.3, 1.8, 2.1], 1)
-    ]
+    curve = make_curve([1.3, 1.8, 2.1])
     changes = [SettingsChange(number=1, num_tokens=100, text="", has_new_dataset=has_new_dataset)]
     fields = {"learning_rate": 0.3, "num_tokens": 300, "num_banned_tokens": 0}
     notice = find_divergence(SimpleNamespace(validation_curve=curve, changes=changes, **fields))
@@ -113,13 +112,8 @@ def test_rollback_to_tokens_keeps_the_settings_and_moves_their_mark(tmp_path: Pa
 
     # The only restore point has the updates that were rolled back, so it is no substitute for a deleted delta.
     assert run.restore_points()
-    newest = add_update(
-        folder,
-        2,
-        make_noise(folder, 1e-4, 9),
-        num_tokens=500,
-        rollback_id=read_merged_weights(run.path).records.manifest.body.rollback_id,
-    )
+    rollback_id = read_merged_weights(run.path).records.manifest.body.rollback_id
+    newest = add_update(folder, 2, make_noise(folder, 1e-4, 9), num_tokens=500, rollback_id=rollback_id)
     run.sync()
     get_blob_path(run.path / "blobs", newest.body.delta_hash).unlink()
     with pytest.raises(ModerationError, match="neither the deltas nor a restore point"):

@@ -1,7 +1,5 @@
 """Tests of the disk estimates, and that `init` and `join` refuse a run that does not fit before they write anything."""
 
-# ruff: noqa: F811  Fixtures are imported by name.
-
 from __future__ import annotations
 
 import shutil
@@ -20,7 +18,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import Settings
 from spikemesh.utils.units import format_bytes
 from tests.support.logs import find_logged, list_logged_field
-from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a small dataset
+from tests.ui.cli.conftest import Run
 
 TINY = estimate_footprint(load_preset("tiny"))
 NUM_UPDATES = load_preset("tiny").train.num_updates

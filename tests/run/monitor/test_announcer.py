@@ -18,7 +18,7 @@ from spikemesh.run.monitor.statistics import SettingsChange, WorkerStatistics
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.transport.relays import Relays
 from spikemesh.ui.cli.render.node import CLEAR_LINE, StatusLine
-from testbed.simulator import VirtualClock, run_in_virtual_time
+from testbed.simulator import VirtualClock
 from tests.ui.demo import statistics
 
 MISSING_FOLDER = Path("/nonexistent")
@@ -114,33 +114,29 @@ def test_status_line_fits_the_terminal_and_stays_last() -> None:
 
 
 @pytest.mark.parametrize("is_public", [False, True])
-def test_relay_outage_and_recovery_are_reported_once(is_public: bool) -> None:
+async def test_relay_outage_and_recovery_are_reported_once(is_public: bool) -> None:
     """Unreachable public relays are no outage until the node is cut off, because a run may be offline on purpose."""
+    clock = VirtualClock()
+    emitted = list[Code]()
+    is_reachable = False
+    is_cut_off = False
 
-    async def scenario() -> None:
-        clock = VirtualClock()
-        emitted = list[Code]()
-        is_reachable = False
-        is_cut_off = False
+    async def wait_for_relay(timeout_s: float) -> bool:
+        return is_reachable
 
-        async def wait_for_relay(timeout_s: float) -> bool:
-            return is_reachable
-
-        events = EventBus(clock, lambda event: emitted.append(event.code))
-        relays = Relays(("http://relay/",), is_public)
-        monitor = RelayMonitor(relays, wait_for_relay, lambda: is_cut_off, clock, events)
-        task = asyncio.ensure_future(monitor.run())
-        await clock.sleep(4 * PERIOD_S)
-        assert bool(emitted) == bool(monitor.unreachable) == (not is_public)
-        is_cut_off = True
-        await clock.sleep(4 * PERIOD_S)
-        assert emitted == [Code.RELAY_UNREACHABLE] and monitor.unreachable
-        is_reachable = True
-        await clock.sleep(4 * PERIOD_S)
-        assert emitted[1:] == [Code.RELAY_RECONNECTED] and not monitor.unreachable
-        task.cancel()
-
-    run_in_virtual_time(scenario())
+    events = EventBus(clock, lambda event: emitted.append(event.code))
+    relays = Relays(("http://relay/",), is_public)
+    monitor = RelayMonitor(relays, wait_for_relay, lambda: is_cut_off, clock, events)
+    task = asyncio.ensure_future(monitor.run())
+    await clock.sleep(4 * PERIOD_S)
+    assert bool(emitted) == bool(monitor.unreachable) == (not is_public)
+    is_cut_off = True
+    await clock.sleep(4 * PERIOD_S)
+    assert emitted == [Code.RELAY_UNREACHABLE] and monitor.unreachable
+    is_reachable = True
+    await clock.sleep(4 * PERIOD_S)
+    assert emitted[1:] == [Code.RELAY_RECONNECTED] and not monitor.unreachable
+    task.cancel()
 
 
 def test_speed_is_given_in_bytes_only_if_the_loop_reports_them() -> None:

@@ -31,7 +31,7 @@ from testbed.simulator import VirtualClock, run_in_virtual_time
 from testbed.simulator.fixtures import ADMIN_KEY, make_identity, make_update
 from tests.run.monitor.test_announcer import make_statistics
 from tests.run.restore.keeping import make_disguised_erasure
-from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.swarm.node.mesh import Mesh, each_backend
 
 MINUTE_S = 60.0
 SLOW_GOSSIP = GossipConfig(period_s=20.0)
@@ -79,89 +79,82 @@ async def watch(node: Node) -> AsyncIterator[Watcher]:
 
 @pytest.mark.long
 @each_backend
-def test_stopped_sealer_is_reported_once_and_long_before_the_budget_fills(backend: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(0, name="ada", gossip=SLOW_GOSSIP)
-        node = await mesh.join(1, gossip=SLOW_GOSSIP)
-        async with watch(node) as watcher:
-            await watcher.wait(15)
-            for _ in range(10):
-                (record,) = await mesh.publish(1)
-                await watcher.wait(1)
-            assert node.ledger.manifest.body.num_updates and not watcher.list_warnings()
+async def test_stopped_sealer_is_reported_once_and_long_before_the_budget_fills(
+    mesh: Mesh, backend: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sealer, "SEAL_RECORDS", 4)
+    await mesh.join(0, name="ada", gossip=SLOW_GOSSIP)
+    node = await mesh.join(1, gossip=SLOW_GOSSIP)
+    async with watch(node) as watcher:
+        await watcher.wait(15)
+        for _ in range(10):
+            (record,) = await mesh.publish(1)
+            await watcher.wait(1)
+        assert node.ledger.manifest.body.num_updates and not watcher.list_warnings()
 
-            node.ledger.budget_bytes = node.ledger.max_delta_bytes + 40 * record.body.delta_bytes
-            await mesh.stop(0)
-            warned_s = None
-            while not node.ledger.is_full:
-                await mesh.publish(1)
-                await watcher.wait(1)
-                if warned_s is None and watcher.list_warnings():
-                    warned_s = mesh.clock.monotonic_s()
-            (warning,) = watcher.list_warnings()
-            assert warning.code == (Code.NO_SEALER_REACHABLE if backend == "gossip" else Code.SEAL_OVERDUE)
-            left_s = mesh.clock.monotonic_s() - warned_s
-            assert left_s > 20 * MINUTE_S
-            assert warning.fields["budget_left_s"] == pytest.approx(left_s, rel=0.25)
-            (contact,) = watcher.poll().sealing.contacts
-            assert (contact.name, contact.is_reachable) == (("ada", False) if backend == "gossip" else ("", None))
+        node.ledger.budget_bytes = node.ledger.max_delta_bytes + 40 * record.body.delta_bytes
+        await mesh.stop(0)
+        warned_s = None
+        while not node.ledger.is_full:
+            await mesh.publish(1)
+            await watcher.wait(1)
+            if warned_s is None and watcher.list_warnings():
+                warned_s = mesh.clock.monotonic_s()
+        (warning,) = watcher.list_warnings()
+        assert warning.code == (Code.NO_SEALER_REACHABLE if backend == "gossip" else Code.SEAL_OVERDUE)
+        left_s = mesh.clock.monotonic_s() - warned_s
+        assert left_s > 20 * MINUTE_S
+        assert warning.fields["budget_left_s"] == pytest.approx(left_s, rel=0.25)
+        (contact,) = watcher.poll().sealing.contacts
+        assert (contact.name, contact.is_reachable) == (("ada", False) if backend == "gossip" else ("", None))
 
-            await mesh.join(0, gossip=SLOW_GOSSIP)
-            await watcher.wait(3)
-            assert health.find_missing_seal(watcher.poll()) is None
-
-    with mock.patch.object(sealer, "SEAL_RECORDS", 4):
-        run_in_mesh(backend, scenario)
-
-
-def test_sealer_is_greeted_only_after_minutes_without_a_seal() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        founder = await mesh.join(0, gossip=NO_GOSSIP)
-        middle = await mesh.join(1, gossip=NO_GOSSIP)
-        node = await mesh.start(2, middle, gossip=NO_GOSSIP)
-        mesh.nodes[2] = node
-        assert node.peers.get(founder.id) is not None, "the address comes in the welcome"
-        async with watch(node) as watcher:
-            with mock.patch.object(node.gossip, "greet", wraps=node.gossip.greet) as greet:
-                for seq in range(1, 9):  # The seals arrive without any message from the sealer.
-                    record, delta = make_update(1, seq)
-                    node.ledger.insert([record], {record.body.delta_hash: delta})
-                    await watcher.wait(2)
-                    seal_tail(node.ledger, make_identity(0))
-                assert not greet.called
-                await watcher.wait(30)
-            assert 5 <= greet.call_count <= 10
-            assert not watcher.list_warnings()
-
-    run_in_mesh("gossip", scenario)
+        await mesh.join(0, gossip=SLOW_GOSSIP)
+        await watcher.wait(3)
+        assert health.find_missing_seal(watcher.poll()) is None
 
 
-def test_member_is_told_when_it_is_named_and_removed() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        founder = await mesh.join(0)
-        alone = Watcher(founder).poll()
-        assert not find_codes(alone)
-        node = await mesh.join(1)
-        watcher = Watcher(node)
-        stats = watcher.poll()
-        founder_stats = Watcher(founder).poll()
-        assert not find_codes(stats) and not find_codes(founder_stats), "a short run needs no second sealer"
-        assert not find_codes(replace(stats, stored_bytes=health.LONG_RUN_BYTES)), "only the admin can name one"
-        assert find_codes(replace(founder_stats, stored_bytes=health.LONG_RUN_BYTES)) == [Code.ONLY_ONE_SEALER]
-        assert health.diagnose(stats, Path(), is_running=True, now_s=stats.time_s).code == Code.FOLLOWING
-        orphaned = replace(stats, sealing=replace(stats.sealing, contacts=()))
-        assert find_codes(orphaned) == [Code.NO_SEALER]
+async def test_sealer_is_greeted_only_after_minutes_without_a_seal(mesh: Mesh) -> None:
+    founder = await mesh.join(0, gossip=NO_GOSSIP)
+    middle = await mesh.join(1, gossip=NO_GOSSIP)
+    node = await mesh.start(2, middle, gossip=NO_GOSSIP)
+    mesh.nodes[2] = node
+    assert node.peers.get(founder.id) is not None, "the address comes in the welcome"
+    async with watch(node) as watcher:
+        with mock.patch.object(node.gossip, "greet", wraps=node.gossip.greet) as greet:
+            for seq in range(1, 9):  # The seals arrive without any message from the sealer.
+                record, delta = make_update(1, seq)
+                node.ledger.insert([record], {record.body.delta_hash: delta})
+                await watcher.wait(2)
+                seal_tail(node.ledger, make_identity(0))
+            assert not greet.called
+            await watcher.wait(30)
+        assert 5 <= greet.call_count <= 10
+        assert not watcher.list_warnings()
 
-        await mesh.decide(AddSealer(node.id))
-        await mesh.settle()
-        assert not find_codes(watcher.poll())
-        assert not find_codes(replace(Watcher(founder).poll(), stored_bytes=health.LONG_RUN_BYTES))
-        await mesh.decide(RemoveSealer(node.id))
-        await mesh.settle()
-        watcher.poll()
-        assert [event.code for event in watcher.list_warnings()] == [Code.SEALER_ROLE_GAINED, Code.SEALER_ROLE_LOST]
 
-    run_in_mesh("gossip", scenario)
+async def test_member_is_told_when_it_is_named_and_removed(mesh: Mesh) -> None:
+    founder = await mesh.join(0)
+    alone = Watcher(founder).poll()
+    assert not find_codes(alone)
+    node = await mesh.join(1)
+    watcher = Watcher(node)
+    stats = watcher.poll()
+    founder_stats = Watcher(founder).poll()
+    assert not find_codes(stats) and not find_codes(founder_stats), "a short run needs no second sealer"
+    assert not find_codes(replace(stats, stored_bytes=health.LONG_RUN_BYTES)), "only the admin can name one"
+    assert find_codes(replace(founder_stats, stored_bytes=health.LONG_RUN_BYTES)) == [Code.ONLY_ONE_SEALER]
+    assert health.diagnose(stats, Path(), is_running=True, now_s=stats.time_s).code == Code.FOLLOWING
+    orphaned = replace(stats, sealing=replace(stats.sealing, contacts=()))
+    assert find_codes(orphaned) == [Code.NO_SEALER]
+
+    await mesh.decide(AddSealer(node.id))
+    await mesh.settle()
+    assert not find_codes(watcher.poll())
+    assert not find_codes(replace(Watcher(founder).poll(), stored_bytes=health.LONG_RUN_BYTES))
+    await mesh.decide(RemoveSealer(node.id))
+    await mesh.settle()
+    watcher.poll()
+    assert [event.code for event in watcher.list_warnings()] == [Code.SEALER_ROLE_GAINED, Code.SEALER_ROLE_LOST]
 
 
 def test_node_that_was_named_while_offline_is_told() -> None:
@@ -171,80 +164,70 @@ def test_node_that_was_named_while_offline_is_told() -> None:
     assert not list(Announcer(Path("/nonexistent")).poll(stats))
 
 
-def test_reset_without_a_manifest_is_reported_late_and_audited_once() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        node = await mesh.join(0, gossip=NO_GOSSIP)
-        (record,) = await mesh.publish(0)
-        async with watch(node) as watcher:
+async def test_reset_without_a_manifest_is_reported_late_and_audited_once(mesh: Mesh) -> None:
+    node = await mesh.join(0, gossip=NO_GOSSIP)
+    (record,) = await mesh.publish(0)
+    async with watch(node) as watcher:
+        await watcher.wait(10)
+        draft = decide(node.ledger.records, Retract((record.id,)))
+        node.ledger.add_decisions([sign_decision(draft.decision.body, mesh.genesis, ADMIN_KEY.private_key)])
+        with mock.patch.object(sealing, "audit", wraps=sealing.audit) as audit:
+            await watcher.wait(4)
+            assert not watcher.list_warnings()
             await watcher.wait(10)
-            draft = decide(node.ledger.records, Retract((record.id,)))
-            node.ledger.add_decisions([sign_decision(draft.decision.body, mesh.genesis, ADMIN_KEY.private_key)])
-            with mock.patch.object(sealing, "audit", wraps=sealing.audit) as audit:
-                await watcher.wait(4)
-                assert not watcher.list_warnings()
-                await watcher.wait(10)
-            (warning,) = watcher.list_warnings()
-            assert (warning.code, warning.fields["kind"]) == (Code.RESET_PENDING, "retraction")
-            assert audit.call_count == 1
-
-    run_in_mesh("gossip", scenario)
-
-
-def test_seal_that_raced_with_a_ban_is_reported_until_the_admin_retracts() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        founder = await mesh.join(0)
-        member = await mesh.join(1)
-        admin = await mesh.join(2, is_connected=False, has_admin_key=True)
-        await mesh.decide(BanKey(member.id), 2)
-        (record,) = await mesh.publish(1)
-        await mesh.wait_until_equal(founder, member)
-        await founder.sealer.seal()
-        await mesh.connect(2)
-        await mesh.settle(1)
-        watcher = Watcher(admin)
-        await watcher.wait(1)
         (warning,) = watcher.list_warnings()
-        assert warning.code == Code.SEALED_AFTER_BAN
-        assert (warning.fields["key"], warning.fields["update"]) == (member.id.hex(), record.id.hex())
-        await mesh.decide(Retract((record.id,)))
-        await mesh.settle(0)
-        assert not health.list_findings(watcher.poll())
-
-    run_in_mesh("gossip", scenario)
+        assert (warning.code, warning.fields["kind"]) == (Code.RESET_PENDING, "retraction")
+        assert audit.call_count == 1
 
 
-def test_wrong_sum_names_its_signer() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        node = await mesh.join(1)
-        await mesh.publish(1)
-        ledger = node.ledger
-        forger = make_identity(0)
-        draft = seal(ledger.records, forger.id)
-        assert ledger.adopt(sign_draft(ledger, draft, ledger.manifest.body.chunks, forger))  # The sum is still zero.
-        watcher = Watcher(node)
-        await watcher.wait(1)
-        (warning,) = watcher.list_warnings()
-        assert (warning.code, warning.level, warning.fields["key"]) == (Code.WRONG_SUM, "error", forger.id.hex())
+async def test_seal_that_raced_with_a_ban_is_reported_until_the_admin_retracts(mesh: Mesh) -> None:
+    founder = await mesh.join(0)
+    member = await mesh.join(1)
+    admin = await mesh.join(2, is_connected=False, has_admin_key=True)
+    await mesh.decide(BanKey(member.id), 2)
+    (record,) = await mesh.publish(1)
+    await mesh.wait_until_equal(founder, member)
+    await founder.sealer.seal()
+    await mesh.connect(2)
+    await mesh.settle(1)
+    watcher = Watcher(admin)
+    await watcher.wait(1)
+    (warning,) = watcher.list_warnings()
+    assert warning.code == Code.SEALED_AFTER_BAN
+    assert (warning.fields["key"], warning.fields["update"]) == (member.id.hex(), record.id.hex())
+    await mesh.decide(Retract((record.id,)))
+    await mesh.settle(0)
+    assert not health.list_findings(watcher.poll())
 
-    run_in_mesh("gossip", scenario)
+
+async def test_wrong_sum_names_its_signer(mesh: Mesh) -> None:
+    node = await mesh.join(1)
+    await mesh.publish(1)
+    ledger = node.ledger
+    forger = make_identity(0)
+    draft = seal(ledger.records, forger.id)
+    assert ledger.adopt(sign_draft(ledger, draft, ledger.manifest.body.chunks, forger))  # The sum is still zero.
+    watcher = Watcher(node)
+    await watcher.wait(1)
+    (warning,) = watcher.list_warnings()
+    assert (warning.code, warning.level, warning.fields["key"]) == (Code.WRONG_SUM, "error", forger.id.hex())
 
 
 @pytest.mark.parametrize("has_started", [True, False], ids=["online", "starting"])
-def test_admin_who_is_online_is_warned_of_a_sum_that_a_withheld_delta_hides(has_started: bool) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        admin = await mesh.join(0)
-        forger = make_identity(1)
-        await mesh.decide(AddSealer(forger.id))
-        await mesh.publish(0)
-        watcher = Watcher(admin)
-        if not has_started:
-            admin.context.has_started.clear()
-        await admin.admission.change(admin.ledger.adopt, make_disguised_erasure(admin.ledger, forger))
-        await watcher.wait(1)
-        warnings = [(warning.code, warning.fields["key"]) for warning in watcher.list_warnings()]
-        assert warnings == ([(Code.SUM_UNCHECKED, forger.id.hex())] if has_started else [])
-
-    run_in_mesh("gossip", scenario)
+async def test_admin_who_is_online_is_warned_of_a_sum_that_a_withheld_delta_hides(
+    mesh: Mesh, has_started: bool
+) -> None:
+    admin = await mesh.join(0)
+    forger = make_identity(1)
+    await mesh.decide(AddSealer(forger.id))
+    await mesh.publish(0)
+    watcher = Watcher(admin)
+    if not has_started:
+        admin.context.has_started.clear()
+    await admin.admission.change(admin.ledger.adopt, make_disguised_erasure(admin.ledger, forger))
+    await watcher.wait(1)
+    warnings = [(warning.code, warning.fields["key"]) for warning in watcher.list_warnings()]
+    assert warnings == ([(Code.SUM_UNCHECKED, forger.id.hex())] if has_started else [])
 
 
 def test_simultaneous_findings_all_reach_the_log_with_their_hints() -> None:

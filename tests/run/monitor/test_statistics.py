@@ -2,60 +2,49 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import numpy as np
 
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.statistics import MAX_LOSSES, DatasetStatistics, LossPoint
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
-from testbed.simulator.cluster import Cluster, run_in_cluster
+from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import make_update
 
 
-def test_only_own_retracted_updates_are_listed(tmp_path: Path) -> None:
-    async def scenario(world: Cluster) -> None:
-        node = await world.start(0)
-        updates = [make_update(signer, seq, clock=seq) for seq, signer in enumerate((0, 0, 1, 0), 1)]
-        for update in updates:
-            await node.publish(*update)
-        _, own, other, last = (record.id for record, _ in updates)
-        assert node.admin is not None
-        await node.admin.apply(Retract((own, other)))
-        await node.admin.apply(Rollback(last))
-        stats = collect_statistics(node)
-        assert stats.retracted_updates == (own.hex(),)
-        assert (stats.role, stats.reset_number, stats.num_records, stats.num_updates) == ("sealer", 2, 4, 1)
-
-    run_in_cluster(tmp_path, scenario)
+async def test_only_own_retracted_updates_are_listed(cluster: Cluster) -> None:
+    node = await cluster.start(0)
+    updates = [make_update(signer, seq, clock=seq) for seq, signer in enumerate((0, 0, 1, 0), 1)]
+    for update in updates:
+        await node.publish(*update)
+    _, own, other, last = (record.id for record, _ in updates)
+    assert node.admin is not None
+    await node.admin.apply(Retract((own, other)))
+    await node.admin.apply(Rollback(last))
+    stats = collect_statistics(node)
+    assert stats.retracted_updates == (own.hex(),)
+    assert (stats.role, stats.reset_number, stats.num_records, stats.num_updates) == ("sealer", 2, 4, 1)
 
 
-def test_peer_statistics_show_reachability_and_lag(tmp_path: Path) -> None:
-    async def scenario(world: Cluster) -> None:
-        local = await world.start(1)
-        remote = await world.start(2, local)
-        await remote.publish(*make_update(2, 1))
-        await world.wait_until_equal(local, remote)
-        await world.clock.sleep(10.0)
-        (peer,) = collect_statistics(local).peers
-        assert (peer.id, peer.is_reachable, peer.num_records_behind) == (
-            remote.id.hex(),
-            True,
-            0,
-        ) and peer.since_last_seen_s < 10.0
-        await world.stop(2)
-        for number in range(1, 4):
-            await local.publish(*make_update(1, number))
-        await world.clock.sleep(3600.0)
-        stats = collect_statistics(local)
-        (peer,) = stats.peers
-        assert (peer.is_reachable, peer.num_records_behind) == (False, 3) and peer.since_last_seen_s > 3600.0
-        assert [(signer.id, signer.num_updates) for signer in stats.workers] == [
-            (local.id.hex(), 3),
-            (remote.id.hex(), 1),
-        ]
-
-    run_in_cluster(tmp_path, scenario)
+async def test_peer_statistics_show_reachability_and_lag(cluster: Cluster) -> None:
+    local = await cluster.start(1)
+    remote = await cluster.start(2, local)
+    await remote.publish(*make_update(2, 1))
+    await cluster.wait_until_equal(local, remote)
+    await cluster.clock.sleep(10.0)
+    (peer,) = collect_statistics(local).peers
+    assert (peer.id, peer.is_reachable, peer.num_records_behind) == (remote.id.hex(), True, 0)
+    assert peer.since_last_seen_s < 10.0
+    await cluster.stop(2)
+    for number in range(1, 4):
+        await local.publish(*make_update(1, number))
+    await cluster.clock.sleep(3600.0)
+    stats = collect_statistics(local)
+    (peer,) = stats.peers
+    assert (peer.is_reachable, peer.num_records_behind) == (False, 3) and peer.since_last_seen_s > 3600.0
+    assert [(signer.id, signer.num_updates) for signer in stats.workers] == [
+        (local.id.hex(), 3),
+        (remote.id.hex(), 1),
+    ]
 
 
 def test_dataset_statistics_add_up_over_sessions() -> None:

@@ -65,15 +65,25 @@ ATTACKS = [sign_wrong_sum, disguise_erasure, roll_back_everything, drop_the_tail
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_the_last_model_is_pinned(node: Keeping, attack: Callable[[Ledger], None]) -> None:
-    train(node.ledger)
+def test_the_last_model_is_pinned_and_can_be_restored(node: Keeping, attack: Callable[[Ledger], None]) -> None:
+    ledger = node.ledger
+    train(ledger)
+    before = ledger.replica
     digest = node.digest
-    attack(node.ledger)
+    attack(ledger)
     assert node.digest != digest
     assert node.pinned_digests == [digest]
     reports = [event.fields["is_wrong_sum"] for event in node.events if event.code == Code.MODEL_REPLACED]
     # To the node, a disguised erasure looks like catching up after an absence, which is no reason for a warning.
     assert reports == ([] if attack is disguise_erasure else [attack is sign_wrong_sum])
+
+    draft = decide_restore(ledger.records, read_point_records(node.pin.path, ledger.genesis))
+    assert draft.records.manifest.body.rollback_id != ledger.manifest.body.rollback_id
+    with open_sum(node.pin.path, ledger.genesis) as total:
+        adopt_reset(ledger, draft, ledger.sums.store_chunks(total))
+    assert ledger.sum_check.wrong is None
+    assert get_visible(ledger.records) == get_visible(before.records)
+    assert ledger.replica.accumulator == before.accumulator
 
 
 @pytest.mark.parametrize("attack", [sign_wrong_sum, roll_back_everything, drop_the_tail])
@@ -172,19 +182,3 @@ def test_on_a_full_disk_the_newest_point_is_pinned(node: Keeping, monkeypatch: p
     monkeypatch.setattr("spikemesh.run.restore.keeper.write_point", fail)
     sign_wrong_sum(node.ledger)
     assert node.pin is not None and node.pin.number == newest.number
-
-
-@pytest.mark.parametrize("attack", ATTACKS)
-def test_returning_to_the_pin_restores_its_updates_and_sum(node: Keeping, attack: Callable[[Ledger], None]) -> None:
-    ledger = node.ledger
-    train(ledger)
-    before = ledger.replica
-    attack(ledger)
-    assert node.pin is not None
-    draft = decide_restore(ledger.records, read_point_records(node.pin.path, ledger.genesis))
-    assert draft.records.manifest.body.rollback_id != ledger.manifest.body.rollback_id
-    with open_sum(node.pin.path, ledger.genesis) as total:
-        adopt_reset(ledger, draft, ledger.sums.store_chunks(total))
-    assert ledger.sum_check.wrong is None
-    assert get_visible(ledger.records) == get_visible(before.records)
-    assert ledger.replica.accumulator == before.accumulator
