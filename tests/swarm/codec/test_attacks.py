@@ -234,6 +234,7 @@ def test_flipped_bits(name: str) -> None:
     assert decodes_to_other_value == (reencode not in (*SIGNERS, reencode_ticket))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", FORMAT_NAMES)
 def test_mutations_raise_only_invalid_data(name: str) -> None:
     """A mutated body is signed again, so that it reaches the checks behind the signature."""
@@ -248,6 +249,7 @@ def test_mutations_raise_only_invalid_data(name: str) -> None:
         is_accepted(reencode, (sign or bytes)(bytes(data)))
 
 
+@pytest.mark.long
 @settings(max_examples=300, derandomize=True, deadline=None)
 @given(st.binary(max_size=300))
 def test_random_bytes_raise_only_invalid_data(data: bytes) -> None:
@@ -278,6 +280,7 @@ def test_random_text_is_not_a_ticket(text: str) -> None:
             decode_ticket(ticket)
 
 
+@pytest.mark.long
 def test_memory_is_linear_in_input_size() -> None:
     def measure_peak(reencode: Callable[[bytes], bytes], data: bytes) -> int:
         tracemalloc.start()

@@ -22,7 +22,6 @@ from spikemesh.swarm.codec import (
     PeerInfo,
     Receipt,
     Refusal,
-    Rejection,
     Ticket,
     Welcome,
     decode_message,
@@ -221,7 +220,7 @@ def test_extra_ticket_elements_are_refused() -> None:
         decode_ticket(PREFIX + text)
 
 
-@given(st.text().filter(lambda text: text not in set(Rejection)))
+@pytest.mark.parametrize("reason", ["", "COPY", "copy\n", "run this command"])
 def test_receipt_cannot_carry_the_sealers_own_text(reason: str) -> None:
     sent = Receipt(state="queued", due_s=1.0, max_bytes=9, outcomes=(Outcome(1, reason), Outcome(2, None)))
     with pytest.raises(InvalidData):

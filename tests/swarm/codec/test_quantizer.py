@@ -72,6 +72,7 @@ def test_lookup_table_holds_nearest_codes(codebook: Codebook) -> None:
         assert abs(codebook.levels[code] - cell) == min(abs(level - cell) for level in codebook.levels)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("codebook", "density", "symmetric"),
     [(TOP_K, fit_codebooks.TOPK_FRACTION, True), (DENSE, 1.0, False)],
@@ -102,6 +103,7 @@ def test_relative_error(kind: str, density: float, codebook: Codebook, bound: fl
     assert 0.8 * bound < error < bound
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("codebook", CODEBOOKS.values(), ids=lambda t: t.name)
 def test_scale_is_nearly_optimal(codebook: Codebook) -> None:
     values = fit_codebooks.draw_samples("gaussian", GROUP_VALUES * 100, seed=3) * np.float32(1e-3)

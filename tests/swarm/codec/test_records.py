@@ -196,6 +196,7 @@ def test_sign_decision_rejects_what_peers_would_reject() -> None:
         sign_decision(replace(DECISION.body, invites=(Invite("", INVITE),)), GENESIS, ADMIN_KEY)
 
 
+@pytest.mark.long
 def test_manifest_has_room_for_the_largest_model_and_ten_million_updates() -> None:
     genesis = replace(GENESIS, tensors=(TensorSpec("w", (MAX_COORDINATES,), MAX_COORDINATES, False),))
     num_pages = 10**7 // PAGE_RECORDS + 1
@@ -233,6 +234,7 @@ def test_roster_of_the_smallest_decisions_fits_in_a_message() -> None:
     assert MAX_ROSTER_BYTES // len(smallest.wire) <= MAX_DECISIONS
 
 
+@pytest.mark.long
 @settings(max_examples=100, derandomize=True, deadline=None)
 @given(st.data())
 def test_genesis_round_trip(data: st.DataObject) -> None:

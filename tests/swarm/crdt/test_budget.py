@@ -81,6 +81,7 @@ def take_random_step(data: st.DataObject, records: RecordSet, seq: int) -> Recor
     return RecordSet(records.roster, make_manifest(body, history))
 
 
+@pytest.mark.long
 @given(st.data(), st.sampled_from([4, 100]))
 def test_ban_returns_each_token_once_on_every_node(data: st.DataObject, max_tallies: int) -> None:
     """One node follows each manifest, one misses some, and one is new. They drop the tallies of different guests."""
@@ -116,7 +117,7 @@ def test_history_is_read_only_once_for_a_banned_guest_without_a_tally(monkeypatc
 
 def test_preview_of_a_ban_says_that_the_run_resumes(capsys: pytest.CaptureFixture[str]) -> None:
     records = apply(INITIAL, make_pool(FOUNDER, [make_entry(BO, num_tokens=400), make_entry(CY, num_tokens=600)]))
-    confirm_preview(compare(records, decide(records, BanKey(CY)).records), dry_run=True, yes=False, as_json=False)
+    confirm_preview(compare(records, decide(records, BanKey(CY)).records), yes=True)
     output = capsys.readouterr().out
     assert "returns 600 tokens" in output and "(40 %). Running workers train the rest" in output
     assert compare(records, decide(records, BanKey(CY, retract=True)).records).num_returned_tokens == 0

@@ -20,6 +20,7 @@ ID = (1).to_bytes(32, "big")
 ORIGINAL, MOVED, FORGED = (PeerAddress(id=ID, addresses=(f"127.0.0.1:{port}",)) for port in (1, 2, 3))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cut", [False, True])
 @pytest.mark.on_disk
 async def test_forged_addresses_do_not_separate_honest_nodes(cluster: Cluster, cut: bool) -> None:

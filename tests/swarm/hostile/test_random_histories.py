@@ -67,5 +67,6 @@ def test_some_history_fails_if_a_rule_is_broken(
                 run_random_history(seed)
 
 
+@pytest.mark.long
 def test_history_depends_only_on_its_seed() -> None:
     assert run_random_history(1) == run_random_history(1)

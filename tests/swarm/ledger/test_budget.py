@@ -39,6 +39,7 @@ def check_archive(ledger: Ledger) -> None:
     assert ledger.archive.num_reversible == [*is_stored, False].index(False)
 
 
+@pytest.mark.long
 @settings(max_examples=25)
 @given(st.lists(st.sampled_from(["many", "many", "one", "seal", "seal", "retract", "restart", "wait"]), max_size=20))
 def test_archive_holds_the_newest_deltas_and_never_exceeds_the_budget(actions: list[str]) -> None:

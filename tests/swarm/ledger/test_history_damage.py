@@ -163,6 +163,7 @@ async def test_node_that_lost_an_old_page_and_its_index_recovers_from_a_peer(
     check_index(node.ledger)
 
 
+@pytest.mark.long
 async def test_loser_of_a_race_that_lost_a_page_recovers_without_its_index(
     mesh: Mesh, tmp_path: Path, image: Path
 ) -> None:

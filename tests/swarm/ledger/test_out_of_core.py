@@ -84,6 +84,7 @@ async def test_sum_is_exact_through_snapshots_deltas_retraction_and_restart(mesh
     await mesh.settle(50 + len(records), timeout_s=0)
 
 
+@pytest.mark.long
 def test_ledger_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:
     def measure_peak_bytes(size: int) -> int:
         genesis = make_genesis(size)

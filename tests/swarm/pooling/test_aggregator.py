@@ -190,6 +190,7 @@ def submit_arbitrary(run: ToyRun, guest: int, scale_codes: list[int], signal: fl
     return submitted
 
 
+@pytest.mark.long
 @settings(deadline=None, max_examples=60)
 @given(
     rounds=st.lists(st.tuples(arbitrary_batches, st.floats(0, 1)), min_size=1, max_size=4),
@@ -218,8 +219,9 @@ def test_the_largest_claims_can_be_signed_at_the_learning_rate_zero(run: ToyRun)
     assert closed.entries[0].name == "€" * 10
 
 
-def test_demotions_that_do_not_fit_into_a_pool_follow_in_the_next(run: ToyRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demotions_that_do_not_fit_into_a_pool_follow_in_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("spikemesh.swarm.pooling.batch.MAX_POOL_ENTRIES", 4)
+    run = ToyRun()
     run.establish(range(3))
     for _ in range(4):
         run.close(run.submit_all(range(3), signal=-1))

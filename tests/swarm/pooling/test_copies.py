@@ -69,16 +69,18 @@ def test_an_author_keeps_its_reputation_if_a_copier_is_always_a_batch_ahead(run:
     assert run.get(0) == before
 
 
-def test_a_flood_does_not_make_a_sealer_forget_used_updates(run: ToyRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_flood_does_not_make_a_sealer_forget_used_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "NUM_REMEMBERED", 8)
+    run = ToyRun()
     original = run.submit(0)
     run.close([original])
     run.close(run.submit_all(range(100, 130), signal=0))
     assert run.close([run.submit(1, get_values(original))]).rejections == (Rejection.COPY,)
 
 
-def test_old_updates_are_forgotten(run: ToyRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_updates_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "NUM_REMEMBERED", 2)
+    run = ToyRun()
     batch = run.submit_all(range(3))
     run.close(batch)
     assert run.close(batch).rejections == (None, Rejection.COPY, Rejection.COPY)

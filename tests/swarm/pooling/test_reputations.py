@@ -127,9 +127,10 @@ def test_one_bad_update_does_not_cost_a_key_its_status(run: ToyRun) -> None:
     assert run.get(0).is_established
 
 
-def test_only_so_many_keys_are_established_per_hour(run: ToyRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_so_many_keys_are_established_per_hour(monkeypatch: pytest.MonkeyPatch) -> None:
     burst = 4
     monkeypatch.setattr(reputations, "MAX_PROMOTION_BURST", burst)
+    run = ToyRun()
 
     def count_established_after(after_s: float) -> int:
         run.close(run.submit_all(range(12)), after_s=after_s)
@@ -194,8 +195,9 @@ def test_an_old_pool_does_not_restore_a_lost_status(run: ToyRun) -> None:
     assert not run.get(0).is_established
 
 
-def test_a_flood_fills_no_table_and_displaces_no_established_key(run: ToyRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_flood_fills_no_table_and_displaces_no_established_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reputations, "MAX_KEYS", 16)
+    run = ToyRun()
     run.establish(ESTABLISHED)
     snapshot = run.sealer.guests
     run.close(run.submit_all(range(100, 150), signal=-1))
@@ -204,8 +206,9 @@ def test_a_flood_fills_no_table_and_displaces_no_established_key(run: ToyRun, mo
     assert len(snapshot) == len(ESTABLISHED)
 
 
-def test_the_keys_that_were_silent_the_longest_are_forgotten(run: ToyRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_keys_that_were_silent_the_longest_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reputations, "MAX_KEYS", 2)
+    run = ToyRun()
     for guest in (0, 1, 0, 2):
         run.establish([guest])
     assert run.sealer.guests.keys() == run.make_sealer().guests.keys() == {make_key(0), make_key(2)}

@@ -80,6 +80,7 @@ def test_checking_in_keeps_a_place_only_for_as_long_as_a_download_may_take() -> 
     assert play(places, 3, idle=WORKERS + FLOOD).isdisjoint(WORKERS), "an idle key has precedence only once"
 
 
+@pytest.mark.long
 def test_asking_first_does_not_help_in_the_lot() -> None:
     places = make_places()
     wins = Counter[bytes]()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
 
@@ -15,7 +15,7 @@ from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import find_notices
 from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.codec.records import MAX_TOKENS
-from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Update
+from spikemesh.swarm.crdt import WEIGHT_ONE, Update
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_ROUND_S
@@ -30,7 +30,7 @@ from testbed.simulator.disk import MemoryBlobs
 from testbed.simulator.fixtures import make_update, peer_id
 from testbed.simulator.guests import PUBLIC_GENESIS, STEP_SIZE, QuadraticModel, SimulatedGuest
 from tests.swarm.hostile.attacks import delay_replies
-from tests.swarm.node.mesh import Mesh, run_in_mesh
+from tests.swarm.node.mesh import Mesh
 
 ROUND_S = MIN_ROUND_S
 """The default for so small a model."""
@@ -40,13 +40,6 @@ GUEST = next(number for number in range(10, 99) if rank_sealers(SEALERS, peer_id
 """A guest that prefers the founder."""
 
 pytestmark = pytest.mark.genesis(PUBLIC_GENESIS)
-
-
-def run_public(
-    scenario: Callable[[Mesh, QuadraticModel], Coroutine[Any, Any, None]],
-    genesis: Genesis = PUBLIC_GENESIS,
-) -> None:
-    run_in_mesh("gossip", lambda mesh: scenario(mesh, QuadraticModel()), genesis=genesis)
 
 
 async def join_guest(mesh: Mesh, model: QuadraticModel, number: int = GUEST) -> SimulatedGuest:
@@ -255,6 +248,7 @@ async def test_update_that_misses_its_batch_joins_the_next_and_later_ones_start_
     assert [pool.time_s / round_s for pool in list_pools(sealer)] == [2, 3, 4, 5]
 
 
+@pytest.mark.long
 @pytest.mark.genesis(replace(PUBLIC_GENESIS, round_s=16.0))
 async def test_guests_that_queue_for_the_sealers_link_are_told_to_start_earlier(
     mesh: Mesh, model: QuadraticModel, monkeypatch: pytest.MonkeyPatch

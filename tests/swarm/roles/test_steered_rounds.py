@@ -17,24 +17,23 @@ from testbed.simulator.cluster import STEP_TOKENS, USER_PAUSE
 from testbed.simulator.guests import QuadraticModel
 from tests.swarm.node.mesh import Mesh
 from tests.swarm.roles.test_guest_rounds import ROUND_S, make_genesis, start_guest
-from tests.swarm.roles.test_pooler import GUEST, list_pools, run_public
+from tests.swarm.roles.test_pooler import GUEST, list_pools
 
 pytestmark = pytest.mark.genesis(make_genesis())
 
 
-@pytest.mark.parametrize(("old_s", "new_s"), [(16.0, 100.0), (3000.0, 32.0)])
-def test_guest_follows_within_two_rounds(tmp_path: Path, old_s: float, new_s: float) -> None:
-    async def scenario(mesh: Mesh, model: QuadraticModel) -> None:
-        sealer = await mesh.join(0, pooling=model.pooling)
-        guest = await start_guest(mesh, model, tmp_path)
-        await mesh.clock.sleep(40)
-        await mesh.decide(Steer(Settings(round_s=new_s)))
-        await mesh.clock.sleep(2 * new_s)
-        await guest.wait_for_credit(mesh, 1.5 * new_s / ROUND_S)
-        assert list_pools(sealer)[-1].num_tokens / STEP_TOKENS == pytest.approx(new_s, rel=0.15)
-        assert guest.num_lost_steps == 0
-
-    run_public(scenario, replace(make_genesis(), round_s=old_s))
+@pytest.mark.parametrize(
+    ("genesis", "new_s"), [(make_genesis(), 100.0), (replace(make_genesis(), round_s=3000.0), 32.0)]
+)
+async def test_guest_follows_within_two_rounds(mesh: Mesh, model: QuadraticModel, tmp_path: Path, new_s: float) -> None:
+    sealer = await mesh.join(0, pooling=model.pooling)
+    guest = await start_guest(mesh, model, tmp_path)
+    await mesh.clock.sleep(40)
+    await mesh.decide(Steer(Settings(round_s=new_s)))
+    await mesh.clock.sleep(2 * new_s)
+    await guest.wait_for_credit(mesh, 1.5 * new_s / ROUND_S)
+    assert list_pools(sealer)[-1].num_tokens / STEP_TOKENS == pytest.approx(new_s, rel=0.15)
+    assert guest.num_lost_steps == 0
 
 
 @pytest.mark.parametrize(("new_rate", "num_resets"), [(0.6, 0), (0.1, 1)])

@@ -119,6 +119,7 @@ async def test_sealer_names_a_harmful_key_with_the_command_to_ban_it(mesh: Mesh,
     assert notice.level == "warning" and f"admin ban FOLDER {guest.node.id.hex()}" in notice.hint
 
 
+@pytest.mark.long
 async def test_lost_messages_cost_no_updates_and_rarely_move_a_guest(mesh: Mesh, model: QuadraticModel) -> None:
     def lose_a_tenth(sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
         return None if rng.random() < 0.1 else 0.01

@@ -144,6 +144,7 @@ async def start_bucket_node(cluster: Cluster, number: int, objects: Any, *contac
     return await cluster.start(number, *contacts, prepare=lambda node: add_bucket(node, objects, number))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rate", [0.0, 0.2])
 @pytest.mark.on_disk
 async def test_nodes_converge_through_a_shared_folder(cluster: Cluster, rate: float) -> None:
