@@ -34,7 +34,7 @@ from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
 from spikemesh.swarm.store import Store
 from testbed.runtime.tokenizer import OTHER_TOKENIZER, TOKENIZER, VOCAB_SIZE
 from tests.run.moderated import add_update, make_noise
-from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+from tests.ui.cli.conftest import Run
 
 WITH_MERGES = {"model.vocab_size": VOCAB_SIZE, "model.merges": TOKENIZER.to_base64()}
 
@@ -68,7 +68,7 @@ def test_stored_weights_are_those_of_initialize(tmp_path: Path) -> None:
         np.testing.assert_equal(stored.tensors, initialize(config, sample, seed=3).to_weights().tensors)
 
 
-def test_init_without_torch_writes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: Run) -> None:  # noqa: F811
+def test_init_without_torch_writes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)
     code, _, err = run("init", tmp_path / "new", "--preset", "tiny")
     assert code == 1 and "needs torch" in err and ".[train]" in err
@@ -94,11 +94,7 @@ def test_only_learning_a_tokenizer_needs_the_library(
 
 @pytest.mark.parametrize(("vocab_size", "is_filled"), [(300, True), (4096, False)])
 def test_init_learns_a_tokenizer_and_warns_if_it_is_small(
-    tmp_path: Path,
-    run: Run,  # noqa: F811
-    caplog: pytest.LogCaptureFixture,
-    vocab_size: int,
-    is_filled: bool,
+    tmp_path: Path, run: Run, caplog: pytest.LogCaptureFixture, vocab_size: int, is_filled: bool
 ) -> None:
     data = tmp_path / "text.txt"
     data.write_bytes(Path(argparse.__file__).read_bytes()[:20_000])
@@ -123,11 +119,12 @@ def test_no_token_spans_two_documents() -> None:
     assert all(token in b"red green blue" for token in tokenizer.token_bytes[257:])
 
 
-def test_init_from_says_how_the_kept_tokenizer_suits_the_data(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_init_from_says_how_the_kept_tokenizer_suits_the_data(tmp_path: Path, run: Run) -> None:
     data = tmp_path / "text.txt"
     data.write_text("我们在这里。" * 500, encoding="utf-8")
     code, out, _ = run("init", tmp_path / "run", "--from", "storybook", "--data", data)
     assert code == 0 and "1.00 bytes per token" in out and "without --from" in out
+    assert "at 1.0 bytes each" in " ".join(out.split()), "the epochs are counted with that tokenizer"
 
 
 @pytest.mark.parametrize("merges", [OTHER_TOKENIZER.to_base64(), ""], ids=["other merges", "no merges"])
@@ -137,7 +134,7 @@ def test_init_from_refuses_another_tokenizer(trained: Any, tmp_path: Path, merge
     assert len(str(caught.value)) < len(str(trained.file)) + 200 and not (tmp_path / "new").exists()
 
 
-def test_commands_show_the_size_of_the_tokenizer_and_not_its_merges(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_commands_show_the_size_of_the_tokenizer_and_not_its_merges(trained: Any, tmp_path: Path, run: Run) -> None:
     merges = TOKENIZER.to_base64()
     settings = ("--set", f"model.vocab_size={VOCAB_SIZE}", "--set", f"model.merges={merges}")
     for command in (
@@ -153,7 +150,7 @@ def test_commands_show_the_size_of_the_tokenizer_and_not_its_merges(trained: Any
 
 def test_dashboard_sample_of_a_deep_model_has_a_few_shaded_layers(tmp_path: Path) -> None:
     folder = RunFolder(tmp_path / "deep")
-    spikemesh.create(folder.path, preset="tiny", overrides={"model.num_layers": 5})
+    spikemesh.create(folder.path, preset="tiny", data=argparse.__file__, overrides={"model.num_layers": 5})
     layers = sample_model(folder.read_genesis(), read_merged_weights(folder.path).theta, b"", 0).layers
     assert len(layers) == RASTER_LAYERS
     assert (layers[0].name, layers[-1].name) == ("blocks.0.input", "head.input")
@@ -162,7 +159,7 @@ def test_dashboard_sample_of_a_deep_model_has_a_few_shaded_layers(tmp_path: Path
         assert set("".join(layer.raster)) == set("0123")
 
 
-def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, run: Run) -> None:
     spikemesh.create(tmp_path / "library", init_from=spikemesh.open(trained.folder.path), tokens="9k")
     assert run("init", tmp_path / "command", "--from", trained.folder.path, "--tokens", "9k")[0] == 0
     for name in ("library", "command"):
@@ -176,7 +173,7 @@ def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, 
         assert new.read_run_id() != trained.folder.read_run_id()
 
 
-def test_init_from_file_takes_train_config_from_preset(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_init_from_file_takes_train_config_from_preset(trained: Any, tmp_path: Path, run: Run) -> None:
     options = ("--preset", "1b", "--set", "model.surrogate_slope=0.75")
     assert run("init", tmp_path / "new", "--from", trained.file, *options)[0] == 0
     genesis = RunFolder(tmp_path / "new").read_genesis()
@@ -184,7 +181,7 @@ def test_init_from_file_takes_train_config_from_preset(trained: Any, tmp_path: P
     assert genesis.model == {**trained.genesis.model, "surrogate_slope": 0.75}
 
 
-def test_init_from_file_uses_the_closest_preset(trained: Any, tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_init_from_file_uses_the_closest_preset(trained: Any, tmp_path: Path, run: Run) -> None:
     code, out, _ = run("init", tmp_path / "new", "--from", trained.file)
     assert code == 0 and "closest preset, tiny" in out and "--data PATH" in out
     assert RunFolder(tmp_path / "new").read_genesis().train == load_preset("tiny").train.to_dict()
@@ -226,7 +223,7 @@ def test_init_without_enough_memory_writes_nothing(tmp_path: Path, monkeypatch: 
     assert not (tmp_path / "run").exists()
 
 
-def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_init_from_run_keeps_the_dataset_and_options(tmp_path: Path, run: Run) -> None:
     rows = tmp_path / "rows.jsonl"
     prose = tmp_path / "prose.txt"
     old = RunFolder(tmp_path / "old")
@@ -273,10 +270,7 @@ def test_preset_of_another_model_supplies_only_train_config(trained: Any, tmp_pa
     ["model.d_model=64", "model.density=0.5", "model.shuffle_seed=1", "model.max_event=1", "model.norm=false"],
 )
 def test_init_from_rejects_overrides_that_change_the_output(
-    trained: Any,
-    tmp_path: Path,
-    run: Run,  # noqa: F811
-    setting: str,
+    trained: Any, tmp_path: Path, run: Run, setting: str
 ) -> None:
     code, _, err = run("init", tmp_path / "new", "--from", trained.folder.path, "--set", setting)
     assert code == 2 and setting in err and "do not fit" in err

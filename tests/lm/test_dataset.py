@@ -23,28 +23,15 @@ from spikemesh.lm.dataset_setup import make_run_dataset
 from spikemesh.run.folder import VALIDATION, RunFolder
 from spikemesh.swarm.codec import encode_genesis
 from spikemesh.swarm.crdt import Genesis
-from spikemesh.utils.coordinates import TensorSpec
 from testbed.network.dataset_server import COMMIT, REPO
+from testbed.simulator.fixtures import GENESIS
 from tests.support.datasets import find_numbers, make_rows, to_json_lines, to_text, write_files
 
 ROWS = make_rows(range(4000))
 
 
 def make_genesis(description: bytes) -> Genesis:
-    key = bytes(32)
-    return Genesis(
-        name="run",
-        admin=key,
-        founder=key,
-        default_invite=key,
-        dataset=description,
-        model={},
-        train={},
-        outer={},
-        tensors=(TensorSpec("weight", (1,), 1, False),),
-        init_hash=key,
-        init_bytes=1,
-    )
+    return msgspec.structs.replace(GENESIS, dataset=description)
 
 
 def read_training_numbers(path: Path, genesis: Genesis) -> set[int]:

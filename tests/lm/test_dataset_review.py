@@ -25,7 +25,7 @@ from spikemesh.swarm.crdt import Settings
 from testbed.network.dataset_server import REPO, DatasetServer
 from tests.lm.test_worker_data import server  # noqa: F401
 from tests.support.datasets import make_rows, to_json_lines, to_parquet, to_text, write_files
-from tests.ui.cli.conftest import Run, run  # noqa: F401
+from tests.ui.cli.conftest import Run
 
 # ruff: noqa: F811 (The imported fixtures are arguments of the tests.)
 

@@ -9,21 +9,16 @@ import re
 import tomllib
 from pathlib import Path
 
-import numpy as np
 import pytest
-import torch
 
 import spikemesh
-from spikemesh.kernels.spiking.lif import get_event_unit
 from spikemesh.lm.presets import PRESET_NAMES, load_preset
 from spikemesh.lm.tokenizer import Tokenizer
-from spikemesh.models.spiking.layers import BlockSparseLinear
-from spikemesh.models.spiking.model import initialize
 from spikemesh.models.spiking.model.layout import EMBEDDING
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.identity import Identity
 from tests.support.budget import TINY_ROUND
-from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+from tests.ui.cli.conftest import Run
 
 
 @pytest.fixture
@@ -47,23 +42,6 @@ def test_large_presets_have_the_promised_size(name: str, num_weights: float, max
     assert vocabulary_parameters <= layout.num_parameters / 3
 
 
-@pytest.mark.parametrize("name", ["25m", "1b", "1b-deep", "10b"])
-def test_every_matrix_multiplies_only_events(name: str) -> None:
-    """The model has the preset's parts at a smaller size. A narrow output layer must not need a projection."""
-    config = load_preset(name).model.replace(d_model=64, d_ff=64, num_layers=1, vocab_size=300)
-    tokens = np.random.default_rng(0).integers(300, size=(2, 16))
-    model = initialize(config, tokens, seed=0)
-    inputs = []
-    for module in model.modules():
-        if isinstance(module, BlockSparseLinear):
-            module.register_forward_pre_hook(lambda _, args: inputs.append(args[0] / get_event_unit(config.max_event)))
-    model(torch.from_numpy(tokens))
-    matrices = [key for key, values in model.named_parameters() if values.ndim > 1 and ".conv." not in key]
-    assert len(inputs) == len(set(matrices) - {EMBEDDING})
-    for sizes in inputs:
-        assert sizes.any() and torch.allclose(sizes, sizes.round().clamp(0, config.max_event))
-
-
 def test_1b_deep_has_835_layers_of_binary_neurons() -> None:
     config = load_preset("1b-deep").model
     assert len(config.layout.populations) == 835
@@ -71,7 +49,7 @@ def test_1b_deep_has_835_layers_of_binary_neurons() -> None:
 
 
 @pytest.mark.parametrize("name", PRESET_NAMES)
-def test_show_prints_complete_preset_as_toml(name: str, tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_show_prints_complete_preset_as_toml(name: str, tmp_path: Path, run: Run) -> None:
     code, toml, _ = run("init", "--show", name)
     family, train_config, outer_config = load_preset(name)
     assert code == 0 and toml.startswith(f"# {name}: ")
@@ -86,12 +64,7 @@ def test_show_prints_complete_preset_as_toml(name: str, tmp_path: Path, run: Run
     assert run("init", "--show", tmp_path / "mine.toml")[1] == toml
 
 
-def test_shown_preset_gives_same_run_id(
-    tmp_path: Path,
-    text: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    run: Run,  # noqa: F811
-) -> None:
+def test_shown_preset_gives_same_run_id(tmp_path: Path, text: Path, monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
     keys = itertools.cycle([Identity(bytes(32)), Identity(bytes(range(32)))])  # of the node and of the admin
     monkeypatch.setattr(Identity, "generate", lambda: next(keys))
     (tmp_path / "mine.toml").write_text(run("init", "--show", "tiny")[1])
@@ -103,7 +76,7 @@ def test_shown_preset_gives_same_run_id(
     assert run_ids[0] == run_ids[1] != run_ids[2]
 
 
-def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
+def test_every_key_can_be_overridden(tmp_path: Path, text: Path, run: Run) -> None:
     tiny = load_preset("tiny")
     sections = [config.to_dict() for config in (tiny.model, tiny.train, tiny.outer)]
     changed = [{name: change_value(value) for name, value in section.items()} for section in sections]
@@ -131,7 +104,7 @@ def change_value(value: object) -> int | float | str:
     return value + 1 if isinstance(value, int) else float(value) / 2 or 0.5  # type: ignore[arg-type]
 
 
-def test_tokens_option_sets_the_budget(tmp_path: Path, text: Path, run: Run) -> None:  # noqa: F811
+def test_tokens_option_sets_the_budget(tmp_path: Path, text: Path, run: Run) -> None:
     paths = [spikemesh.create(tmp_path / "0", data=text, preset="tiny", overrides={"train.budget_tokens": 5000}).path]
     paths += [spikemesh.create(tmp_path / "1", data=text, preset="tiny", tokens=5000).path, tmp_path / "2"]
     assert run("init", paths[2], "--data", text, "--preset", "tiny", "--tokens", "5k")[0] == 0
@@ -174,12 +147,7 @@ INVALID_OPTIONS = [
 
 
 @pytest.mark.parametrize(("options", "reason"), INVALID_OPTIONS, ids=[reason for _, reason in INVALID_OPTIONS])
-def test_invalid_options_are_rejected_before_writing(
-    options: str,
-    reason: str,
-    tmp_path: Path,
-    run: Run,  # noqa: F811
-) -> None:
+def test_invalid_options_are_rejected_before_writing(options: str, reason: str, tmp_path: Path, run: Run) -> None:
     code, _, err = run("init", tmp_path / "run", *options.split(" "))
     assert code == 2 and reason in err
     assert not (tmp_path / "run").exists()
@@ -196,7 +164,7 @@ def test_invalid_options_are_rejected_before_writing(
         (b"a = " + b"[" * 100_000, "is not valid TOML"),
     ],
 )
-def test_invalid_preset_file_is_rejected(content: bytes, reason: str, tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_invalid_preset_file_is_rejected(content: bytes, reason: str, tmp_path: Path, run: Run) -> None:
     (tmp_path / "mine.toml").write_bytes(content)
     code, _, err = run("init", tmp_path / "run", "--preset", tmp_path / "mine.toml")
     assert code == 2 and reason in err

@@ -26,7 +26,6 @@ from tests.lm.test_worker_data import ROUND_TOKENS, ROWS, create, get_codes, seq
 from tests.run.moderated import LOOPBACK, join_elsewhere, set_options
 from tests.support.datasets import find_numbers, make_rows, to_parquet
 from tests.ui.cli.conftest import Run as Command
-from tests.ui.cli.conftest import run  # noqa: F401
 
 # ruff: noqa: F811 (The imported fixtures are arguments of the tests.)
 

@@ -19,7 +19,7 @@ from spikemesh.run.monitor.metrics import list_metrics
 from spikemesh.utils.progress import SILENT
 from spikemesh.utils.units import nats_to_bits
 from testbed import hang
-from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a private dataset
+from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
 
@@ -31,7 +31,7 @@ def has_last_point(node: spikemesh.Run) -> bool:
     return stats is not None and any(point.digest == stats.digest for point in stats.validation_curve)
 
 
-def test_a_follower_shows_the_curve_and_recomputes_its_last_point(run: Run, tmp_path: Path) -> None:  # noqa: F811
+def test_a_follower_shows_the_curve_and_recomputes_its_last_point(run: Run, tmp_path: Path) -> None:
     with spikemesh.join(spikemesh.create(tmp_path / "founder", preset="tiny"), bind="127.0.0.1:0") as founder:
         founder.wait(hang.HANG_S)
         hang.wait_until(lambda: has_last_point(founder), founder.statistics)
@@ -55,9 +55,7 @@ def test_a_follower_shows_the_curve_and_recomputes_its_last_point(run: Run, tmp_
 
 
 def test_scoring_needs_the_private_text_and_enough_memory(
-    text: Path,  # noqa: F811
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = RunFolder(spikemesh.create(tmp_path / "run", preset="tiny", data=text).path)
     score = validation.make_scorer(folder.read_genesis(), folder)

@@ -23,9 +23,7 @@ from spikemesh.utils.progress import SILENT
 from spikemesh.utils.units import nats_to_bits
 from testbed.hang import HANG_S
 from tests.models import tied_family
-from tests.ui.cli.conftest import Run, run, text
-
-__all__ = ["run", "text"]
+from tests.ui.cli.conftest import Run
 
 
 @pytest.fixture(scope="module")

@@ -1,7 +1,5 @@
 """Tests of what `init --from` takes over from an earlier run."""
 
-# ruff: noqa: F811  Fixtures are imported by name.
-
 from __future__ import annotations
 
 import json
@@ -37,7 +35,7 @@ from testbed.simulator.fixtures import GENESIS
 from tests.run.moderated import add_update, create_tiny_run, make_noise
 from tests.support.datasets import make_rows, to_json_lines
 from tests.support.logs import find_logged
-from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and a small dataset
+from tests.ui.cli.conftest import Run
 
 VETERAN = CreditedWorker(name="veteran", key="0" * 16, is_guest=True, num_updates=9, num_tokens=9000)
 

@@ -16,7 +16,7 @@ from spikemesh.utils.files import write_file_atomic
 
 
 def test_genesis_whose_tensors_do_not_match_its_config_is_rejected(tmp_path: Path) -> None:
-    spikemesh.create(tmp_path, preset="tiny")
+    spikemesh.create(tmp_path, preset="tiny", data=__file__)
     genesis = RunFolder(tmp_path).read_genesis()
     assert read_family(genesis).config == load_preset("tiny").model
     with pytest.raises(ModelMismatch, match="tensor layout does not match"):

@@ -33,10 +33,7 @@ def run(body: str, size: int = 64, **options: Any) -> list[int]:
         ("st.global.b32 [%x], %thread;", "data race"),
         ("st.shared.b32 [global_smem], %thread;", "data race"),
         ("st.global.b32 [%own], 1; atom.global.gpu.relaxed.add.u32 %a, [%x], 1;", "data race"),
-        (
-            "setp.lt.u32 %p, %thread, 32; @%p ret; setp.lt.u32 %p, %thread, 40; @%p vote.sync.all.pred %p, %p, -1;",
-            "divergence",
-        ),
+        ("setp.lt.u32 %p, %thread, 40; @%p shfl.sync.bfly.b32 %a, %thread, 1, 31, -1;", "divergence"),
         ("setp.lt.u32 %p, %thread, 32; @%p bra SKIP; bar.sync 0; SKIP:", "divergence"),
         ("setp.eq.u32 %p, %thread, 3; @%p bra SKIP; shfl.sync.bfly.b32 %a, %thread, 1, 31, -1; SKIP:", "divergence"),
     ],
@@ -150,7 +147,7 @@ def test_threads_that_leave_a_loop_at_different_times_meet_again() -> None:
     observer = Mock()
     assert run(LOOP, observer=observer) == [sum(range(thread + 1)) for thread in range(64)]
     calls = [call.args for call in observer.on_instruction.call_args_list]
-    assert [active.sum() for instruction, active in calls if instruction.is_backward_branch] == [*range(64, 0, -1)]
+    assert [active.sum() for instruction, active in calls if instruction.opcode == "bra"] == [*range(64, 0, -1)]
 
 
 def test_chosen_programs_can_address_a_tensor_that_is_larger_than_the_memory() -> None:

@@ -162,24 +162,25 @@ def _check_files_fit(family: Family) -> None:
         )
 
 
-def _lacks_tokenizer(family: Family) -> bool:
+def lacks_tokenizer(family: Family) -> bool:
+    """Return whether a new run must learn the model's tokenizer from its dataset."""
     has_own_tokenizer = type(family).tokenizer is not Family.tokenizer
     return not has_own_tokenizer and not family.config.merges and family.vocab_size > BYTE_VOCAB_SIZE
 
 
 def count_sample_bytes(family: Family) -> int:
     """Return the size of the text from which `add_tokenizer` learns."""
-    return family.vocab_size * SAMPLE_BYTES_PER_TOKEN if _lacks_tokenizer(family) else 0
+    return family.vocab_size * SAMPLE_BYTES_PER_TOKEN if lacks_tokenizer(family) else 0
 
 
 def _check_tokenizer_library(family: Family) -> None:
-    if _lacks_tokenizer(family) and find_spec("tokenizers") is None:
+    if lacks_tokenizer(family) and find_spec("tokenizers") is None:
         raise MissingPackage({"tokenizers": "tokenizer"}, "learning a tokenizer")
 
 
 def add_tokenizer(family: Family, text: Text, progress: Progress = SILENT) -> Family:
     """Return the model with a tokenizer that is learned from a sample of `text`, unless it has one or reads bytes."""
-    if not _lacks_tokenizer(family):
+    if not lacks_tokenizer(family):
         return family
     _check_tokenizer_library(family)
     progress.begin("learning a tokenizer", 0)

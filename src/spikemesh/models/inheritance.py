@@ -29,7 +29,7 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import PERMISSION_OPTIONS, decode_dataset
 from spikemesh.run.create import read_inherited_options
 from spikemesh.run.merged_weights import read_merged_weights
-from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.coordinates import Vector, iter_spans
 from spikemesh.utils.progress import Progress
 
 
@@ -125,11 +125,8 @@ def _describe_kept_shape(source: Path, preset: str | Path) -> Notice:
 
 
 def _iter_tensors(family: Family, theta: Vector) -> NamedTensors:
-    start = 0
-    for tensor in family.tensors:
-        stop = start + tensor.num_coordinates
-        yield tensor.name, theta[start:stop].reshape(tensor.shape)
-        start = stop
+    for tensor, span in iter_spans(family.tensors):
+        yield tensor.name, theta[span].reshape(tensor.shape)
 
 
 def find_closest_preset(model: ModelConfig) -> str:

@@ -15,7 +15,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from spikemesh.diloco.attached_run import continue_attached_run, is_attached_source
-from spikemesh.lm.create import TokenizerFit, check_new_model, count_sample_bytes, create_run, create_run_from_weights
+from spikemesh.lm.create import (
+    TokenizerFit,
+    check_new_model,
+    count_sample_bytes,
+    create_run,
+    create_run_from_weights,
+    lacks_tokenizer,
+)
 from spikemesh.lm.data import Corpus, TokenizedText
 from spikemesh.lm.data.listing import DEFAULT_COLUMN
 from spikemesh.lm.dataset_review import UNUSED_COLUMN, review_dataset
@@ -203,11 +210,12 @@ def _examine_dataset(
 ) -> dict[str, object]:
     """Report on the dataset that the user has named, and return the options with which the founder's node reads it."""
     assert request.data is not None
+    if lacks_tokenizer(configs.family):
+        bytes_per_token = estimate_bytes_per_token(configs.family.vocab_size)
+    else:
+        bytes_per_token = TokenizedText(corpus.train_text, configs.family.tokenizer).bytes_per_token
     notices = review_dataset(
-        corpus,
-        num_tokens=configs.train.budget_tokens,
-        bytes_per_token=estimate_bytes_per_token(configs.family.vocab_size),  # The tokenizer may not exist yet.
-        accept=request.accept_data,
+        corpus, num_tokens=configs.train.budget_tokens, bytes_per_token=bytes_per_token, accept=request.accept_data
     )
     for notice in notices:
         on_notice(notice)

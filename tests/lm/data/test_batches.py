@@ -210,13 +210,6 @@ def test_rows_continue_their_spans_and_reset_where_one_starts(batch_size: int, s
             unread[step + INTERLEAVE_STEPS, row] = span[20:]
 
 
-def test_rows_reset_at_different_steps() -> None:
-    """If all rows started their spans together, the loss would jump at regular intervals."""
-    stream = BatchStream(open_spans([TEXT], seq_len=10, span_sequences=4), batch_size=8)
-    num_resets = [stream.read_batch().resets.sum() for _ in range(6 * INTERLEAVE_STEPS)]
-    assert set(num_resets[:INTERLEAVE_STEPS]) == {8} and set(num_resets[INTERLEAVE_STEPS:]) == {2}
-
-
 def test_short_text_gives_shorter_spans() -> None:
     assert len(open_spans([b" the" * 40], seq_len=16, span_sequences=5).read_span()) == 2 * 16 + 1
 

@@ -29,7 +29,7 @@ from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET, compute_default_round_s
 from spikemesh.swarm.pooling.link import FAST_LINK, HOME_LINK, MIN_PLACES, PROTOCOL_OVERHEAD, Link
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS
-from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+from tests.ui.cli.conftest import Run
 
 RESULTS = Path(__file__).parents[3] / "benchmarks" / "results"
 
@@ -161,7 +161,7 @@ def test_a_sealer_needs_main_memory_for_a_copy_of_the_model() -> None:
     assert result.sealers.host_bytes > result.size.follower_bytes + result.size.scoring_bytes
 
 
-def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:  # noqa: F811
+def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:
     command = "plan", "--preset", "10b", "--workers", "5000", "--tokens", "20B", "--data-gb", "100"
     code, out, _ = run(*command)
     words = " ".join(out.split())
@@ -209,7 +209,7 @@ def test_a_guest_trains_on_no_more_than_an_update_may_claim() -> None:
 
 @pytest.mark.parametrize("num_workers", [8, 200])
 @pytest.mark.parametrize("options", [(), ("--public", "--sealers", "3", "--link", "100/100")])
-def test_following_the_warning_of_too_few_rounds_ends_it(run: Run, num_workers: int, options: tuple[str, ...]) -> None:  # noqa: F811
+def test_following_the_warning_of_too_few_rounds_ends_it(run: Run, num_workers: int, options: tuple[str, ...]) -> None:
     def print_plan(workers: object, tokens: object, *more: str) -> str:
         return run("plan", "--preset", "10b", "--workers", str(workers), "--tokens", str(tokens), *options, *more)[1]
 
@@ -259,7 +259,7 @@ def test_the_plan_of_one_pc_matches_the_simulator() -> None:
     assert 86_400 * sealer.relay_bytes_per_s / 1e9 == pytest.approx(measured["steady.relay"], rel=0.25)
 
 
-def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warnings(run: Run) -> None:  # noqa: F811
+def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warnings(run: Run) -> None:
     command = "plan", "--public", "--preset", "25m", "--workers", "50"
     out = run(*command)[1]
     assert (
@@ -285,7 +285,7 @@ def test_a_sealers_costs_are_near_those_that_were_measured() -> None:
     assert memory_bytes == pytest.approx(845e6, rel=0.15)
 
 
-def test_command_plans_a_public_run(run: Run) -> None:  # noqa: F811
+def test_command_plans_a_public_run(run: Run) -> None:
     command = "plan", "--preset", "10b", "--workers", "200"
     code, out, _ = run(*command, "--public", "--link", "5/5")
     assert code == 0 and "Each sealer" in out and "cannot keep up" in out
@@ -297,7 +297,7 @@ def test_command_plans_a_public_run(run: Run) -> None:  # noqa: F811
     assert run(*command, "--sealers", "3")[0] == 2
 
 
-def test_command_measures_a_local_dataset(run: Run, tmp_path: Path) -> None:  # noqa: F811
+def test_command_measures_a_local_dataset(run: Run, tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("a" * 1000)
     (tmp_path / "b.txt.gz").write_bytes(compress(b"b" * 3000))
     result = json.loads(run("plan", "--preset", "tiny", "--tokens", "1M", "--data", tmp_path, "--json")[1])
@@ -305,13 +305,13 @@ def test_command_measures_a_local_dataset(run: Run, tmp_path: Path) -> None:  # 
     assert result["data_traffic_bytes"] == 0 and result["repeated_fraction"] > 0.99
 
 
-def test_command_says_how_to_measure_an_unknown_speed(run: Run) -> None:  # noqa: F811
+def test_command_says_how_to_measure_an_unknown_speed(run: Run) -> None:
     code, out, _ = run("plan", "--set", "train.batch_size=2")
     assert code == 0 and "doctor --bench --preset nano --set train.batch_size=2`" in out
     assert "doctor --bench" not in run("plan", "--tokens-per-s", "100")[1]
 
 
-def test_command_plans_a_dense_model_from_its_file(run: Run, tmp_path: Path) -> None:  # noqa: F811
+def test_command_plans_a_dense_model_from_its_file(run: Run, tmp_path: Path) -> None:
     path = tmp_path / "bigrams.py"
     path.write_text(BIGRAMS)
     code, out, _ = run("plan", "--model", path, "--set", "model.vocab_size=300", "--public")

@@ -15,7 +15,7 @@ from spikemesh.models.spiking.model.file_format import save_weights
 from spikemesh.models.spiking.size import count_operations, estimate_spiking_size
 from spikemesh.run.costs.capacity import Footprint
 from spikemesh.utils.units import format_bytes
-from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+from tests.ui.cli.conftest import Run
 
 ROOT = Path(__file__).parents[3]
 
@@ -92,7 +92,7 @@ def test_documented_table_matches_the_estimates() -> None:
         assert f"| {row} |" in text, row
 
 
-def test_plan_prints_the_model_size_as_text_and_json(run: Run) -> None:  # noqa: F811
+def test_plan_prints_the_model_size_as_text_and_json(run: Run) -> None:
     size = estimate_size(load_preset("tiny"))
     code, out, _ = run("plan", "--preset", "tiny")
     words = " ".join(out.split())

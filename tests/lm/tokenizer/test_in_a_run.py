@@ -13,12 +13,12 @@ import spikemesh
 from spikemesh.lm.tokenizer.library import describe_tokenizer
 from spikemesh.models.loading import read_model
 from tests.run.moderated import LOOPBACK, create_tiny_run, train
-from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
 
 
-def test_second_node_gets_the_tokenizer_with_the_run(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_second_node_gets_the_tokenizer_with_the_run(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     text = Path(argparse.__file__)
     overrides = {"model.vocab_size": 512, "model.embedding_divisor": 2}
     created = create_tiny_run(tmp_path / "founder", text, overrides=overrides)

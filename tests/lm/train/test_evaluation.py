@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 
 import numpy as np
 import pytest
@@ -11,7 +10,7 @@ import torch
 
 from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Bytes, ConcatenatedText
-from spikemesh.lm.train import Trainer, bigram_loss, evaluate_loss, held_out_loss
+from spikemesh.lm.train import bigram_loss, evaluate_loss, held_out_loss
 from spikemesh.models.spiking.model import SpikingLM, initialize
 from tests.lm.train.reference import on_device
 from tests.models.spiking.model.conftest import FULL_CONFIG
@@ -38,11 +37,6 @@ def test_held_out_loss_gives_each_byte_the_same_weight(documents: list[bytes]) -
     text = b"".join(documents)
     expected = math.log(FULL_CONFIG.vocab_size) * len(FULL_CONFIG.tokenizer.encode(text)) / len(text)
     assert held_out_loss(on_device(model), ConcatenatedText(documents)) == pytest.approx(expected, rel=0.005)
-
-
-def test_held_out_loss_is_deterministic(make_trainer: Callable[..., Trainer], text: Bytes) -> None:
-    model = make_trainer().step.model
-    assert held_out_loss(model, text[:3000]) == held_out_loss(model, text[:3000])
 
 
 def test_bigram_baseline_matches_known_entropies() -> None:

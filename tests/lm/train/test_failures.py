@@ -19,6 +19,7 @@ from spikemesh.lm.train.failures import MAX_NON_FINITE_STEPS
 from spikemesh.models.spiking.layers import compiled
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
 from tests.lm.train.reference import on_device
+from tests.lm.train.test_trainer import get_live_weights
 from tests.models.spiking.model.conftest import FULL_CONFIG
 
 MakeTrainer = Callable[..., Trainer]
@@ -37,10 +38,6 @@ def config() -> ModelConfig:
 @pytest.fixture(scope="module")
 def initial_weights(config: ModelConfig, text: Bytes) -> Any:
     return ParameterVector(initialize(config, text[:512].reshape(8, 64).astype(np.int64), seed=2))[:]
-
-
-def get_weights(trainer: Trainer) -> np.ndarray:
-    return ParameterVector(trainer.model)[:]
 
 
 def get_gradient(model: SpikingLM) -> torch.Tensor:
@@ -108,16 +105,16 @@ def test_running_out_of_memory_halves_the_micro_batch_and_loses_no_work(
     for trainer in (failing, expected):
         trainer.train(2, 0.6)
     assert [plan.micro_batch for plan in plans] == [2, 1]
-    assert np.array_equal(get_weights(failing), get_weights(expected))
+    assert np.array_equal(get_live_weights(failing), get_live_weights(expected))
 
 
 def test_the_smallest_plan_running_out_of_memory_is_a_clear_error(make_trainer: MakeTrainer) -> None:
     trainer = make_trainer()
-    before = get_weights(trainer)
+    before = get_live_weights(trainer)
     fail_in_backward(trainer.model, lambda: True, OUT_OF_MEMORY[0])
     with pytest.raises(InsufficientMemory, match="micro-batch 1, activation checkpointing"):
         trainer.train(1, 0.5)
-    assert trainer.learner.step == 0 and np.array_equal(get_weights(trainer), before)
+    assert trainer.learner.step == 0 and np.array_equal(get_live_weights(trainer), before)
 
 
 def test_evaluation_also_recovers_from_running_out_of_memory(make_trainer: MakeTrainer, text: Bytes) -> None:
@@ -170,7 +167,7 @@ def test_non_finite_gradients_never_reach_the_weights(make_trainer: MakeTrainer)
     calls = itertools.count()
     trainer.model.embedding.weight.register_hook(lambda grad: grad if next(calls) == 1 else grad * torch.nan)
     trainer.train(2, 0.5)
-    before = get_weights(trainer)
+    before = get_live_weights(trainer)
     with pytest.raises(SpikemeshError, match="diverged"):
         trainer.train(100, 0.5)
-    assert trainer.learner.step == 1 + MAX_NON_FINITE_STEPS and np.array_equal(get_weights(trainer), before)
+    assert trainer.learner.step == 1 + MAX_NON_FINITE_STEPS and np.array_equal(get_live_weights(trainer), before)

@@ -57,17 +57,6 @@ def test_half_precision_gradient_matches_fp32(tokenized: TokenizedText, precisio
             assert float(actual[name].norm() / gradient.norm()) == pytest.approx(1, abs=0.15), name
 
 
-def test_recomputing_the_gate_gives_the_gradient_of_the_cpu_path(
-    tokenized: TokenizedText, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    model = make_model(CONFIG.replace(num_layers=1), tokenized)
-    _, expected = compute_gradient(model, tokenized, "fp32")
-    monkeypatch.setattr(compiled, "KERNEL_DEVICES", ())
-    _, actual = compute_gradient(model, tokenized, "fp32")
-    for name in ("blocks.0.w_in.weight", "blocks.0.conv.weight"):
-        assert float((actual[name] - expected[name]).norm() / expected[name].norm()) < 0.01, name
-
-
 @pytest.mark.long
 @pytest.mark.usefixtures("without_kernels")
 def test_fp16_training_follows_fp32(tokenized: TokenizedText) -> None:

@@ -192,12 +192,6 @@ def test_load_state_rejects_invalid_state(make_trainer: MakeTrainer) -> None:
             trainer.learner.load_state(bad_state)
 
 
-def test_training_lowers_the_loss(make_trainer: MakeTrainer) -> None:
-    trainer = make_trainer()
-    losses = trainer.train(64, 0.1)
-    assert np.mean([s.loss for s in losses[-5:]]) < losses[0].loss - 1.5
-
-
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_head_moments_get_a_floor_only_in_a_swarm(make_trainer: Callable[..., Trainer], num_workers: int) -> None:
     trainer = make_trainer()

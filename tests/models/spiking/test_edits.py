@@ -25,9 +25,7 @@ from testbed.hang import HANG_S, wait_until
 from tests.models.spiking.model.conftest import VARIANTS
 from tests.models.test_any_family import sample_for_dashboard, score_as_sealer
 from tests.run.moderated import create_tiny_run
-from tests.ui.cli.conftest import Run, run, text
-
-__all__ = ["run", "text"]
+from tests.ui.cli.conftest import Run
 
 RUN_NEURONS = LIF.forward
 RUN_RECURRENCE = GatedRecurrence.forward

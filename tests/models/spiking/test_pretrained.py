@@ -18,7 +18,7 @@ from spikemesh.models.spiking.inference import Runtime
 from spikemesh.models.spiking.model import SpikingLM
 from spikemesh.models.spiking.model.runtime_file import find_runtime_file
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE, SHIPPED_NAME, SHIPPED_PROMPT, find_model
-from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+from tests.ui.cli.conftest import Run
 
 CARD = Path(__file__).parents[3] / "docs" / "reference" / "storybook.md"
 SAMPLES = CARD.with_name("storybook-samples.toml")
@@ -71,12 +71,12 @@ def test_a_prompt_may_end_anywhere(prompt: str, rest: str) -> None:
 
 @pytest.mark.long
 def test_generate_needs_neither_arguments_nor_torch() -> None:
-    script = "import sys; sys.modules['torch'] = None; from spikemesh.__main__ import main; main()"
+    script = "import sys; sys.modules.update(torch=None, tokenizers=None); from spikemesh.__main__ import main; main()"
     result = subprocess.run([sys.executable, "-c", script, "generate"], capture_output=True, text=True, check=True)
     assert result.stdout == "Once upon a time" + spikemesh.generate(SHIPPED_NAME) + "\n"
 
 
-def test_commands_accept_the_name(run: Run) -> None:  # noqa: F811
+def test_commands_accept_the_name(run: Run) -> None:
     Path("story.txt").write_text(STORY)
     assert run("generate", SHIPPED_NAME, "--watch")[0] == 0
     assert run("init", "continued", "--from", SHIPPED_NAME)[0] == 0
@@ -88,7 +88,7 @@ def test_commands_accept_the_name(run: Run) -> None:  # noqa: F811
     assert SpikingLM.from_pretrained(SHIPPED_NAME).config == read_model(Path(SHIPPED_NAME)).config
 
 
-def test_checkpoint_commands_accept_the_name(run: Run) -> None:  # noqa: F811
+def test_checkpoint_commands_accept_the_name(run: Run) -> None:
     assert "Weight format: int8" in run("inspect", SHIPPED_NAME)[1]
     assert run("export", SHIPPED_NAME, "-o", "tuned.safetensors")[0] == 0
     inputs = (SHIPPED_NAME, "tuned.safetensors", "--base", SHIPPED_NAME)

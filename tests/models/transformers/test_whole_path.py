@@ -20,7 +20,7 @@ from spikemesh.run.merged_weights import read_merged_weights
 from testbed.hang import HANG_S, wait_until
 from tests.models.transformers.tiny import OPTIONS, make_chat, save_model, write_rows
 from tests.run.moderated import LOOPBACK, join_elsewhere
-from tests.ui.cli.conftest import Run, run  # noqa: F401  a command in this process
+from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
 
@@ -48,7 +48,7 @@ def score_with_transformers(folder: Path, chats: list[Any]) -> float:
 
 
 @pytest.mark.parametrize("kind", OPTIONS)
-def test_whole_path(kind: str, tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:  # noqa: F811
+def test_whole_path(kind: str, tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
     texts = list[bytes]()
     tokenize = TokenizedText.__init__
 

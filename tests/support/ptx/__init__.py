@@ -11,7 +11,8 @@ It has limits. The race detector remembers only the latest instruction that read
 changes nothing, so it can miss a race. Approximate instructions such as `ex2.approx` have errors of a GPU's size, but
 not the same bits. And a GPU does not run PTX itself, but what NVIDIA's assembler makes of it.
 
-Read `compiler.py`, `parser.py` and `machine.py` in this order. To add an instruction, see `instructions/decoding.py`.
+Read `compiler.py`, `parser.py` and `machine.py` in this order. The emulator knows little more than the instructions
+that our kernels compile to. To add one, see `instructions/decoding.py`.
 """
 
 from tests.support.ptx.compiler import Launch, compile_kernel, emulate, intercept_launches

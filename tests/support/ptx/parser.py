@@ -42,7 +42,7 @@ class Instruction:
         index: Its position in the kernel.
         mnemonic: The opcode with its modifiers and types, such as "ld.global.v2.b32".
         operands: Destinations come first. Each is a `Register`, an `Address`, a `Negated` predicate, the bits of a
-            constant as an `int`, or a list for `{a, b}` and `a|b`. A label has become the index of its instruction.
+            constant as an `int`, or a list for `{a, b}`. A label has become the index of its instruction.
         guard: The predicate that selects the threads in which it takes effect, or None for all.
         text: The statement as it was written.
         source: The file and line of the Triton code that it was compiled from.
@@ -58,11 +58,6 @@ class Instruction:
     @property
     def opcode(self) -> str:
         return self.mnemonic.partition(".")[0]
-
-    @property
-    def is_backward_branch(self) -> bool:
-        """Whether this instruction ends an iteration of a loop."""
-        return self.opcode == "bra" and self.operands[0] <= self.index
 
     def __str__(self) -> str:
         return f"`{self.text}` ({self.source})"
@@ -158,8 +153,8 @@ def _parse_operand(text: str, names: dict[str, Register | int]) -> Any:
     text = text.strip()
     if text in names:
         return names[text]
-    if text.startswith("{") or "|" in text:
-        return [_parse_operand(part, names) for part in re.split(r"[,|]", text.strip("{}"))]
+    if text.startswith("{"):
+        return [_parse_operand(part, names) for part in text.strip("{}").split(",")]
     if text.startswith("["):
         base, _, offset = text.strip("[]").partition("+")
         return Address(_parse_operand(base, names), int(offset or 0))

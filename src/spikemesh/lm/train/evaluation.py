@@ -96,7 +96,7 @@ def _iter_sequences(blocks: Iterator[Tokens], first_token: int, seq_len: int) ->
         yield tokens
 
 
-def held_out_loss(model: DeviceModel, held_out: Text, progress: Progress = SILENT) -> float:
+def held_out_loss(model: DeviceModel, held_out: Text) -> float:
     """Return the loss on a fixed sample of about `EVAL_BYTES` bytes of the held-out text, in nats per byte.
 
     The sample's pieces have equal sizes in bytes, so models with any tokenizer are scored on the same text. Pieces with
@@ -108,11 +108,9 @@ def held_out_loss(model: DeviceModel, held_out: Text, progress: Progress = SILEN
     pieces[0] = np.append(tokenizer.end_of_text, pieces[0])  # It starts a document, and may have only one token.
     pieces.sort(key=len)  # Batches of similar lengths need little padding.
     total_nats = 0.0
-    progress.begin("measuring the held-out loss", len(pieces), "sequences")
     for start in range(0, len(pieces), EVAL_BATCH_SIZE):
         batch = pieces[start : start + EVAL_BATCH_SIZE]
         total_nats += _sum_nats(model, batch)
-        progress.advance(len(batch))
     return total_nats / sum(tokenizer.count_bytes(piece[1:]) for piece in pieces)
 
 

@@ -14,9 +14,6 @@ from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
 from testbed.runtime.tokenizer import TOKENIZER
 from tests.models.spiking.model.conftest import perturb
-from tests.ui.cli.conftest import run, text
-
-__all__ = ["run", "text"]
 
 SOURCE = Path(argparse.__file__).read_bytes()
 TOKENS = torch.tensor(

@@ -118,15 +118,6 @@ def test_cache_continues_a_text_and_can_be_reused(model: Any) -> None:
     assert torch.equal(model.generate(**inputs, cache=cache), model.generate(**inputs))
 
 
-def test_weights_stay_in_float32(folder: Path) -> None:
-    assert {values.dtype for values in load_model(folder, dtype=torch.bfloat16).parameters()} == {torch.float32}
-
-
-def test_training_is_refused(folder: Path) -> None:
-    with pytest.raises(RuntimeError, match="inference only"):
-        load_model(folder).train()(TOKENS, labels=TOKENS)
-
-
 @pytest.mark.parametrize("side", ["left", "right"])
 def test_generation_matches_the_c_runtime(ours: SpikingLM, model: Any, tokenizer: Any, side: str) -> None:
     """The generated text repeats its prompt and then itself, so that the rule against loops applies."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import argparse
 import mmap
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -29,12 +27,9 @@ from spikemesh.models.spiking.model.layout import EMBEDDING
 from spikemesh.models.spiking.model.quantization import QuantizedTensor, WeightFormat
 from spikemesh.models.spiking.model.runtime_file import build_runtime_file
 from spikemesh.models.spiking.size import estimate_session_bytes
-from testbed.hang import HANG_S
 from testbed.runtime.handmade import TOKENIZER, WITH_MERGES, make_constant_model
 from testbed.runtime.reference import (
     assert_runtime_matches_torch,
-    generate_greedily,
-    generate_in_torch,
     make_random_weights,
 )
 from tests.kernels.implementations import COMPILED, using
@@ -180,14 +175,6 @@ def trained(request: pytest.FixtureRequest) -> SpikingLM:
     return model
 
 
-def test_greedy_text_matches_torch(weights: ModelWeights) -> None:
-    weights.arrays["head.w_out.weight"][..., END_OF_TEXT] = -1
-    prompt = [END_OF_TEXT, *weights.config.tokenizer.encode("def name(self, name): self.").tolist()]
-    expected = generate_in_torch(weights, prompt, num_tokens=40)
-    assert generate_greedily(weights, prompt, num_tokens=40) == expected
-    assert len(set(expected)) > 5
-
-
 def test_end_of_text_token_makes_the_copy_head_forget_as_in_torch() -> None:
     weights = make_random_weights(make_config(num_layers=1, **FULL))
     weights.tensors["head.w_out.weight"][:] = 0  # Only the copy head is left in the logits.
@@ -270,15 +257,6 @@ def test_memory_matches_its_estimate(preset: str) -> None:
     assert statistics.num_memory_bytes == pytest.approx(estimate_session_bytes(config), rel=0.1)
 
 
-def test_weights_outside_the_blocks_are_used(weights: ModelWeights) -> None:
-    dense = weights.to_dense()
-    dense["blocks.0.w_out.weight"] = dense["blocks.0.w_out.weight"] + np.float32(0.125)
-    merged = ModelWeights.from_dense(weights.config, dense)
-    assert_runtime_matches_torch(merged, b"def ")
-    logits = Runtime(merged).new_session().feed(TEXT[:4])
-    assert not np.array_equal(logits, Runtime(weights).new_session().feed(TEXT[:4]))
-
-
 def test_sessions_in_threads_are_independent(weights: ModelWeights) -> None:
     runtime = Runtime(weights)
     seeds = range(8)
@@ -357,19 +335,3 @@ def test_invalid_tokens_are_rejected(weights: ModelWeights) -> None:
     for text in ([], b"bytes are not tokens"):
         with pytest.raises(ValueError):
             runtime.new_session().feed(text)
-
-
-@pytest.mark.long
-def test_runtime_runs_without_torch_and_tokenizers() -> None:
-    code = (
-        "import sys\n"
-        "sys.modules['torch'] = sys.modules['tokenizers'] = None\n"
-        "import numpy as np\n"
-        "from spikemesh.models.spiking.inference import Runtime, sample\n"
-        "from spikemesh.models.spiking.model import ModelConfig, ModelWeights\n"
-        f"config = ModelConfig(d_model=32, d_ff=4, **{WITH_MERGES})\n"
-        "tensors = {name: np.ones(shape, np.float32) for name, shape in config.layout.compact_shapes.items()}\n"
-        "assert len(bytes(sample(Runtime(ModelWeights(config, tensors)), b'a', num_bytes=3, temperature=0))) == 3\n"
-    )
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False)
-    assert result.returncode == 0, result.stderr

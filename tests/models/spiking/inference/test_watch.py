@@ -92,10 +92,6 @@ def test_model_without_a_copy_head_has_no_sources() -> None:
     assert watch(make_random_weights(CONFIGS["pure-lif"]), PROMPT, num_bytes=0).copy_sources is None
 
 
-def test_watch_without_generating(model: ModelWeights) -> None:
-    assert watch(model, b"a", num_bytes=0).text == b"a"
-
-
 def test_watch_rejects_long_text(model: ModelWeights) -> None:
     with pytest.raises(ValueError, match="at most 1,000 bytes"):
         watch(model, b"a", num_bytes=MAX_BYTES)

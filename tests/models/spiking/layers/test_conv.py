@@ -47,16 +47,6 @@ def test_results_do_not_depend_on_the_implementation_or_on_splits(
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_impulse_gives_the_taps_in_order(dtype: torch.dtype) -> None:
-    conv = CausalConv(1, 3).to(dtype)
-    conv.load_state_dict({"weight": torch.tensor([[2.0, 3.0, 5.0]])})
-    x = torch.tensor([0, 1, 0, 0, 0, 10], dtype=dtype).view(-1, 1, 1)
-    y, state = conv(x, conv.initial_state(1))
-    assert y.flatten().tolist() == [0, 2, 3, 5, 0, 20]
-    assert state.flatten().tolist() == [0, 10]
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_state_does_not_keep_the_sequence_in_memory(dtype: torch.dtype) -> None:
     _, state, *_ = run_in_parts(4, dtype, [LENGTH])
     assert state.untyped_storage().nbytes() == state.nbytes

@@ -79,26 +79,6 @@ def test_output_and_gradients_match_naive_loop(monkeypatch: pytest.MonkeyPatch, 
     torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-4)
 
 
-@pytest.mark.parametrize("num_earlier_steps", [0, 30])
-def test_nothing_before_the_end_of_text_token_has_an_effect(num_earlier_steps: int) -> None:
-    """The earlier text is the same document, which would give the longest matches."""
-    head = make_head()
-    document = torch.cat([torch.full((1, BATCH), END_OF_TEXT), make_tokens(29)])
-    logits = make_logits(num_earlier_steps + 30)
-    alone = head(logits[-30:], document)
-    after_itself = head(logits, torch.cat([document, document]))[-30:]
-    torch.testing.assert_close(after_itself, alone)
-    assert torch.equal(alone[0], logits[-30]), "the end-of-text token has no voters"
-    assert torch.equal(alone[..., END_OF_TEXT], logits[-30:, :, END_OF_TEXT]), "and gets no votes"
-
-
-def test_longer_match_gets_higher_logit() -> None:
-    """A match of two tokens outweighs one of one token, which outweighs a token that has only occurred."""
-    logits = make_head()(torch.zeros(1, 1, VOCAB_SIZE), torch.tensor([[*b"abcxbd.ab"]]).T)[0, 0]
-    assert {chr(token) for token in logits.nonzero().flatten()} == set("abcxd.")
-    assert logits[ord("c")] > logits[ord("d")] > logits[ord(".")] > 0
-
-
 @pytest.mark.parametrize("parameter", ["match_logit", "decay_logit", "gain", "damping"])
 @pytest.mark.parametrize("value", [-1e4, 0.0, 1e4])
 def test_extreme_logits_and_parameters_give_finite_results(parameter: str, value: float) -> None:

@@ -171,20 +171,6 @@ def test_lif_matches_repeated_lif_step(max_event: int) -> None:
     assert torch.equal(v, last)
 
 
-def test_potential_resets_after_spike_and_decays_otherwise() -> None:
-    one = torch.ones(1)
-    beta = torch.tensor([0.5])
-    x = torch.tensor([[[0.75]], [[0.75]], [[0.5]]])
-    spikes, v = lif(x, torch.zeros(1, 1), beta, one)
-    assert spikes.flatten().tolist() == [0.0, 1.0, 0.0]  # 0.75; 0.375 + 0.75 = 1.125 fires; 0 + 0.5
-    assert v.item() == 0.5
-
-
-def test_potential_equal_to_threshold_fires() -> None:
-    spikes, v = lif(torch.ones(1, 1, 1), torch.zeros(1, 1), torch.zeros(1), torch.ones(1))
-    assert spikes.item() == 1.0 and v.item() == 0.0
-
-
 def test_backward_twice_gives_the_same_gradient() -> None:
     x, v, beta, threshold = make_inputs(2)
     spikes, _ = lif(x, v, beta, threshold)

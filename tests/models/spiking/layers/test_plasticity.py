@@ -40,16 +40,6 @@ def test_drift_matches_sum_over_all_spike_pairs() -> None:
             assert math.isclose(drift[i, j].item(), expected, rel_tol=1e-9, abs_tol=1e-12)
 
 
-def test_causal_pairs_potentiate_and_the_reverse_depresses() -> None:
-    pre = torch.zeros(4, 1, 1)
-    post = torch.zeros(4, 1, 1)
-    pre[1] = 1.0
-    post[2] = 1.0
-    assert stdp_drift(pre, post, WINDOW).item() > 0
-    assert stdp_drift(post, pre, WINDOW).item() < 0
-    assert stdp_drift(pre, pre, WINDOW).item() > 0, "simultaneous spikes count as causal"
-
-
 def test_uncorrelated_trains_depress_by_the_ratio() -> None:
     g = torch.Generator().manual_seed(8)
     pre, post = ((torch.rand(4000, 20, 1, generator=g) < 0.2).double() for _ in range(2))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from copy import deepcopy
 from pathlib import Path
 
 import numpy as np
@@ -52,10 +53,16 @@ def tokens() -> npt.NDArray[np.int64]:
     return text[starts[:, None] + np.arange(96)].astype(np.int64)
 
 
+_initialized: dict[ModelConfig, SpikingLM] = {}
+
+
 @pytest.fixture
 def model(config: ModelConfig, tokens: npt.NDArray[np.int64]) -> SpikingLM:
+    """Return a copy that the test may change. Calibrating takes longer than most tests, so it happens once."""
     torch.set_num_threads(1)
-    return initialize(config, tokens, seed=3)
+    if config not in _initialized:
+        _initialized[config] = initialize(config, tokens, seed=3)
+    return deepcopy(_initialized[config])
 
 
 def perturb(model: SpikingLM) -> SpikingLM:

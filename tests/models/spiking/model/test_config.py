@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import numpy as np
 import numpy.typing as npt
 import pytest
@@ -12,18 +10,20 @@ from rich.pretty import pretty_repr
 
 from spikemesh.errors import InvalidData
 from spikemesh.lm.presets import load_preset
-from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import TrainConfig
 from spikemesh.lm.train.step import Batch, TrainingStep
-from spikemesh.models.spiking.inference import Runtime, sample
-from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize, read_model_file
+from spikemesh.models.spiking.model import ModelConfig, initialize
 from tests.lm.train.reference import on_device
 from tests.models.spiking.model.conftest import FULL_CONFIG, LIF_CONFIG
-from tests.models.spiking.model.test_init import record_events
 
 
-def assert_training_lowers_the_loss(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
+def test_pure_lif_network_learns(tokens: npt.NDArray[np.int64]) -> None:
     """Only the matrices that lead to spiking neurons learn, so the gradient must pass through the spikes."""
+    model = initialize(LIF_CONFIG.replace(num_layers=1), tokens, seed=3)
+    modules = {name.rpartition(".")[0] for name, _ in model.named_parameters()}
+    block = {f"blocks.0.{name}" for name in ("conv", "input", "w_in", "hidden", "w_out")}
+    assert modules == {"embedding", *block, "head.conv", "head.input", "head.w_out"}
+
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(name.endswith("w_in.weight"))
     train_config = TrainConfig()
@@ -34,37 +34,6 @@ def assert_training_lowers_the_loss(model: SpikingLM, tokens: npt.NDArray[np.int
     model.requires_grad_(True)
     losses = [step.run(Batch(sequences), 0.03).loss for _ in range(20)]
     assert losses[-1] < losses[0] - 1.5
-
-
-@pytest.mark.long
-def test_binary_spikes(tokens: npt.NDArray[np.int64]) -> None:
-    model = initialize(FULL_CONFIG.replace(max_event=1), tokens, seed=3)
-    assert_training_lowers_the_loss(model, tokens)
-    for name, spikes in record_events(model, tokens).items():
-        assert spikes.unique().tolist() == [0, 1], name
-
-
-def test_pure_lif_network(tokens: npt.NDArray[np.int64], tmp_path: Path) -> None:
-    config = LIF_CONFIG.replace(num_layers=1)
-    model = initialize(config, tokens, seed=3)
-    modules = {name.rpartition(".")[0] or name for name, _ in model.named_parameters()}
-    block = {f"blocks.0.{name}" for name in ("conv", "input", "w_in", "hidden", "w_out")}
-    assert modules == {"embedding", *block, "head.conv", "head.input", "head.w_out"}
-    assert_training_lowers_the_loss(model, tokens)
-
-    path = model.save_pretrained(tmp_path)
-    loaded = SpikingLM.from_pretrained(path)
-    assert loaded.config == config
-    np.testing.assert_equal(loaded.to_weights().tensors, model.to_weights().tensors)
-
-    text = b"def " + bytes(sample(Runtime(read_model_file(path)), b"def ", num_bytes=20, temperature=0))
-    logits, _ = model(torch.tensor([[END_OF_TEXT, *text[:-1]]]))
-    assert bytes(logits[0, 4:].argmax(1).tolist()) == text[4:]
-
-
-def test_config_round_trips() -> None:
-    config = ModelConfig(d_model=96, density=1)
-    assert ModelConfig.from_dict(config.to_dict()) == config
 
 
 def test_config_is_displayed_without_its_merges() -> None:

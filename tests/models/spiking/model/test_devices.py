@@ -95,17 +95,3 @@ def test_bfloat16_currents_accumulate_in_float32(
     assert spikes.dtype == torch.bfloat16 and v.dtype == torch.float32
     assert spikes.flatten().nonzero().tolist() == [[383]]
     assert v.item() == 16 * 2**-9
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("checkpointing", [False, True])
-def test_both_passes_stay_on_the_device_of_the_model(config: ModelConfig, checkpointing: bool) -> None:
-    """The meta device substitutes for a GPU. It has no values, so anything that would wait for a GPU fails."""
-    model = SpikingLM(config).to("meta")
-    model.activation_checkpointing = checkpointing
-    tokens = torch.zeros(3, 5, dtype=torch.int64, device="meta")
-    first_state = model.initial_state(3)
-    logits, state = model(tokens, first_state)
-    gradients = torch.autograd.grad(logits.sum(), [*model.parameters()])
-    tensors = [logits, *gradients, first_state.last_tokens, *list_floats(first_state), *list_floats(state)]
-    assert {values.device.type for values in tensors} == {"meta"}

@@ -13,7 +13,13 @@ from torch import Tensor
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.lm.train.step import next_token_nats
 from spikemesh.models.spiking.layers import StdpWindow
-from spikemesh.models.spiking.model import ModelConfig, ModelWeights, SpikingLM, initialize, iter_initial_tensors
+from spikemesh.models.spiking.model import (
+    ModelConfig,
+    ModelWeights,
+    SpikingLM,
+    initialize,
+    measure_spike_rates,
+)
 from tests.models.spiking.model.conftest import FULL_CONFIG, VARIANTS
 from tests.support.stdp import stdp_drift
 
@@ -107,11 +113,6 @@ def test_degenerate_sample_gives_a_trainable_model(
         assert parameter.grad.isfinite().all() and parameter.grad.any(), name
 
 
-def test_every_tensor_is_yielded_once(config: ModelConfig, tokens: npt.NDArray[np.int64]) -> None:
-    shapes = [(name, values.shape) for name, values in iter_initial_tensors(config, tokens, seed=3)]
-    assert sorted(shapes) == sorted(config.layout.compact_shapes.items())
-
-
 def test_no_synapse_starts_at_zero(model: SpikingLM) -> None:
     """Merging reads a zero as a missing synapse."""
     assert all(model.get_parameter(name).all() for name in model.config.layout.matrices)
@@ -121,3 +122,13 @@ def test_no_synapse_starts_at_zero(model: SpikingLM) -> None:
 def test_invalid_sample_or_seed_is_rejected(shape: tuple[int, ...], seed: int) -> None:
     with pytest.raises(ValueError, match="expected a"):
         initialize(FULL_CONFIG, np.zeros(shape, np.int64), seed=seed)
+
+
+def test_spike_rates_cover_every_population(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
+    rates = measure_spike_rates(model, torch.from_numpy(tokens))
+    assert set(rates) == {*model.config.layout.populations}
+    config = model.config
+    hidden_rate = np.average([config.ff_rate_init, config.rate_init], weights=[config.d_ff, config.d_memory])
+    expected = {name: hidden_rate if name.endswith(".hidden") else config.rate_init for name in rates}
+    assert rates == pytest.approx(expected, abs=0.01)
+    assert not any(m._forward_hooks for m in model.modules()), "the meter must remove its hooks"

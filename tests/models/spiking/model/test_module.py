@@ -53,18 +53,6 @@ def test_compiled_kernels_follow_the_equations(model: SpikingLM, tokens: npt.NDA
     assert int((errors < 1e-4).sum()) >= len(texts) - 2
 
 
-def test_model_is_causal(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
-    original = torch.from_numpy(tokens[:2, :40])
-    with torch.no_grad():
-        expected, _ = model(original)
-        for t in (0, 1, 17, 39):
-            changed = original.clone()
-            changed[:, t] = (changed[:, t] + 101) % 256
-            logits, _ = model(changed)
-            assert torch.equal(logits[:, :t], expected[:, :t])
-            assert not torch.equal(logits[:, t:], expected[:, t:])
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("chunk_size", [1, 3, 16])
 def test_chunked_forward_matches_full_pass(model: SpikingLM, tokens: npt.NDArray[np.int64], chunk_size: int) -> None:

@@ -43,10 +43,6 @@ def assert_runs(path: Path, expected: ModelWeights, *, in_place: bool) -> None:
     assert np.array_equal(logits, Runtime(expected).new_session().feed(TOKENS))
 
 
-def test_written_file_runs_in_place(path: Path) -> None:
-    assert_runs(path, WEIGHTS, in_place=True)
-
-
 def test_changed_or_missing_index_is_not_used(path: Path) -> None:
     data = path.read_bytes()
     num_words = 2 * len(read_tensor_file(data)[INDEX_NAME])

@@ -15,7 +15,6 @@ from tests.support.ptx.instructions.decoding import (
     decodes,
     elementwise,
     find_dtype,
-    in_sequence,
     uniform,
 )
 from tests.support.ptx.memory import Array
@@ -50,13 +49,6 @@ def multiply_wide(operands: Operands, kind: str) -> Effect:
     return elementwise(lambda a, b, c=0: a.astype(dtype) * b + c, operands, wide, sources)
 
 
-@decodes(r"mul\.hi\.(?P<kind>[su](?:16|32|64))")
-def multiply_high(operands: Operands, kind: str) -> Effect:
-    """The upper half of the product, with which compilers divide by a constant."""
-    exact = object if count_bits(kind) == 64 else find_dtype(f"{kind[0]}64")
-    return uniform(lambda a, b: (a.astype(exact) * b.astype(exact)) >> count_bits(kind), operands, kind)
-
-
 def _approximate(function: Function) -> Function:
     """A GPU computes these functions with an error in the last bit, so no kernel may rely on that bit."""
     return lambda x: (function(x).view(np.uint32) & ~np.uint32(1)).view(np.float32)
@@ -78,11 +70,8 @@ FLOAT_OPERATIONS: dict[str, Function] = {
     "sqrt": np.sqrt,
     "neg": np.negative,
     "abs": np.abs,
-    "copysign": lambda sign, magnitude: np.copysign(magnitude, sign),
     "min": np.fmin,
     "max": np.fmax,
-    "min.NaN": np.minimum,
-    "max.NaN": np.maximum,
 }
 
 APPROXIMATIONS: dict[str, Function] = {
@@ -115,32 +104,17 @@ def _flush_to_zero(function: Function) -> Function:
 
 COMPARISONS: dict[str, Function] = {
     "eq": np.equal,
-    "ne": lambda a, b: (a < b) | (a > b),
+    "ne": lambda a, b: (a < b) | (a > b),  # Like the others, this is false for a NaN.
     "lt": np.less,
     "le": np.less_equal,
     "gt": np.greater,
     "ge": np.greater_equal,
-    # The comparisons above are false for a NaN. These "unordered" ones are true.
-    "equ": lambda a, b: ~((a < b) | (a > b)),
-    "neu": np.not_equal,
-    "ltu": lambda a, b: ~(a >= b),
-    "leu": lambda a, b: ~(a > b),
-    "gtu": lambda a, b: ~(a <= b),
-    "geu": lambda a, b: ~(a < b),
-    "nan": lambda a, b: np.isnan(a) | np.isnan(b),
-    "num": lambda a, b: ~(np.isnan(a) | np.isnan(b)),
 }
 
 
 @decodes(rf"setp\.(?P<name>{'|'.join(COMPARISONS)})\.(?P<kind>{INTEGER}|{FLOAT})")
 def compare(operands: Operands, name: str, kind: str) -> Effect:
-    function = COMPARISONS[name]
-    if not kind.endswith("x2"):
-        return elementwise(function, operands, "pred", [kind, kind])
-    (low, high), *sources = operands
-    compare_low = elementwise(lambda a, b: function(a, b)[0::2], [low, *sources], "pred", [kind, kind])
-    compare_high = elementwise(lambda a, b: function(a, b)[1::2], [high, *sources], "pred", [kind, kind])
-    return in_sequence([compare_low, compare_high])
+    return elementwise(COMPARISONS[name], operands, "pred", [kind, kind])
 
 
 @decodes(rf"cvt\.(?P<result>{INTEGER})\.(?P<source>{INTEGER})")
@@ -149,23 +123,10 @@ def convert(operands: Operands, result: str, source: str) -> Effect:
     return elementwise(lambda x: x, operands, result, [source])
 
 
-@decodes(r"cvt\.rn\.(?P<result>b?f16x2)\.f32")
-def convert_pair(operands: Operands, result: str) -> Effect:
-    return elementwise(lambda high, low: np.stack([low, high], axis=1).ravel(), operands, result, ["f32", "f32"])
-
-
 ROUNDINGS: dict[str, Function] = {"rni": np.rint, "rzi": np.trunc, "rmi": np.floor, "rpi": np.ceil}
 
 
-@decodes(rf"cvt\.(?P<name>r[nzmp]i)(?P<ftz>\.ftz)?\.(?P<result>{INTEGER}|{FLOAT})\.(?P<source>{FLOAT})")
+@decodes(rf"cvt\.(?P<name>r[nzmp]i)(?P<ftz>\.ftz)?\.(?P<result>{FLOAT})\.(?P<source>{FLOAT})")
 def round_to_integer(operands: Operands, name: str, ftz: str | None, result: str, source: str) -> Effect:
     function = _flush_to_zero(ROUNDINGS[name]) if ftz else ROUNDINGS[name]
-    if "f" in result:
-        return elementwise(function, operands, result, [source])
-    limits = np.iinfo(find_dtype(result))
-
-    def saturate(x: Array) -> Array:
-        """A NaN becomes 0, and a number that is too large becomes the largest integer."""
-        return np.nan_to_num(function(x).astype(np.longdouble)).clip(limits.min, limits.max)
-
-    return elementwise(saturate, operands, result, [source])
+    return elementwise(function, operands, result, [source])

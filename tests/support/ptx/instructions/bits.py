@@ -58,41 +58,11 @@ def logic(operands: Operands, name: str, kind: str) -> Effect:
     return uniform(LOGIC[name], operands, kind)
 
 
-@decodes(r"lop3\.b32")
-def logic_by_table(operands: Operands) -> Effect:
-    """Any function of three bits. The last operand is its truth table."""
-    *registers, table = operands
-
-    def look_up(a: Array, b: Array, c: Array) -> Array:
-        result = np.zeros_like(a)
-        for row in range(8):
-            if table >> row & 1:
-                result |= (a if row & 4 else ~a) & (b if row & 2 else ~b) & (c if row & 1 else ~c)
-        return result
-
-    return uniform(look_up, registers, "b32")
-
-
 @decodes(rf"(?P<name>shl|shr)\.(?P<kind>{INTEGER})")
 def shift(operands: Operands, name: str, kind: str) -> Effect:
     """In NumPy as in PTX, a shift by the whole width or more leaves only zeros, or copies of the sign."""
     function = np.left_shift if name == "shl" else np.right_shift
     return elementwise(lambda x, n: function(x, np.minimum(n, 64).astype(x.dtype)), operands, kind, [kind, "u32"])
-
-
-def _concatenate(low: Array, high: Array) -> Array:
-    return high.astype(np.uint64) << 32 | low
-
-
-@decodes(r"shf\.(?P<direction>l|r)\.(?P<mode>wrap|clamp)\.b32")
-def funnel_shift(operands: Operands, direction: str, mode: str) -> Effect:
-    """Shift two registers as one, and keep the half that the bits move into."""
-
-    def function(low: Array, high: Array, distance: Array) -> Array:
-        distance = distance % 32 if mode == "wrap" else np.minimum(distance, 32)
-        return _concatenate(low, high) >> (32 - distance if direction == "l" else distance)
-
-    return uniform(function, operands, "b32")
 
 
 @decodes(r"bfe\.(?P<kind>[su](?:32|64))")
@@ -103,33 +73,3 @@ def extract_bit_field(operands: Operands, kind: str) -> Effect:
         return x >> start.astype(x.dtype) << unused >> unused
 
     return elementwise(function, operands, kind, [kind, "u8", "u8"])
-
-
-@decodes(r"bfi\.(?P<kind>b32|b64)")
-def insert_bit_field(operands: Operands, kind: str) -> Effect:
-    def function(field: Array, x: Array, start: Array, length: Array) -> Array:
-        mask = ((np.ones_like(x) << length) - 1) << start
-        return x & ~mask | field << start & mask
-
-    return elementwise(function, operands, kind, [kind, kind, "u8", "u8"])
-
-
-@decodes(r"prmt\.b32")
-def permute_bytes(operands: Operands) -> Effect:
-    """Each hexadecimal digit of the selector picks one of eight bytes. Its top bit asks for that byte's sign."""
-
-    def function(low: Array, high: Array, selector: Array) -> Array:
-        source = _concatenate(low, high)
-        result = np.zeros_like(source)
-        for position in range(4):
-            digit = selector >> (4 * position)
-            byte = source >> (8 * (digit & 7)) & 0xFF
-            result |= np.where(digit & 8, (byte >> 7) * 0xFF, byte) << (8 * position)
-        return result
-
-    return uniform(function, operands, "b32")
-
-
-@decodes(r"popc\.(?P<kind>b32|b64)")
-def count_ones(operands: Operands, kind: str) -> Effect:
-    return elementwise(np.bitwise_count, operands, "u32", [kind])

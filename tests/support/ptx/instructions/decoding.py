@@ -31,7 +31,7 @@ Reader = Callable[[Threads], Array]
 Decoder = Callable[..., Effect]
 
 INTEGER = "[bsu](?:8|16|32|64)"
-FLOAT = "f32|f64|b?f16(?:x2)?"
+FLOAT = "f32|f64|b?f16"
 
 _decoders: list[tuple[re.Pattern[str], Decoder]] = []
 
@@ -64,10 +64,10 @@ def _find_decoder(mnemonic: str) -> Decoder | None:
 
 @cache
 def count_bits(kind: str) -> int:
-    """Return the width of a kind. Those that end in "x2" are two 16-bit floats in one register."""
+    """Return the width of a kind."""
     if kind == "pred":
         return 1
-    return 32 if kind.endswith("x2") else int(kind.lstrip("bfsu"))
+    return int(kind.lstrip("bfsu"))
 
 
 @cache
@@ -82,9 +82,6 @@ def find_dtype(kind: str) -> np.dtype:
 @cache
 def _find_conversions(kind: str) -> tuple[Callable[[Array], Array], Callable[[Array], Array]]:
     """Return the functions from bits to numbers, and from numbers back to the integers that a register can take."""
-    if kind.endswith("x2"):  # Each thread has two numbers, so the vector is twice as long.
-        to_numbers, to_bits = _find_conversions(kind.removesuffix("x2"))
-        return lambda bits: to_numbers(bits.view(np.uint16)), lambda numbers: to_bits(numbers).view(np.uint32)
     if kind == "bf16":  # NumPy lacks this type, which is the upper half of a float32.
         return lambda bits: (bits.astype(np.uint32) << 16).view(np.float32), _round_to_bfloat16
     dtype = find_dtype(kind)

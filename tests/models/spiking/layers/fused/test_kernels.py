@@ -133,3 +133,9 @@ def test_gates_that_overflowed_keep_or_replace_the_state() -> None:
     y, *others = run_both_passes(fused_recurrence, (inputs, torch.zeros(1), torch.ones(1, 1)))
     assert y.flatten().tolist() == [1, 3]
     assert all(values.isfinite().all() for values in others)
+
+
+def test_new_tensors_are_poisoned_only_during_an_emulation() -> None:
+    with emulate(75):
+        assert torch.empty(3).isnan().all()
+    assert not torch.are_deterministic_algorithms_enabled()
