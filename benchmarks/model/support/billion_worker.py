@@ -6,9 +6,9 @@ import json
 import os
 import shutil
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import spikemesh
 from benchmarks.common.datasets import PROSE
 from benchmarks.common.report import Report
 from benchmarks.model.support.processes import (
@@ -131,11 +131,11 @@ class Experiment:
         return path
 
     def measure_loss(self, trained: Path) -> None:
-        """Score the initial weights and the 4-bit file `trained` on held-out text, at the same time."""
+        """Score the initial weights and the 4-bit file `trained` on held-out text."""
         path = self.root / "held_out.txt"
         text = write_held_out_text(path, Corpus.load(PROSE), HELD_OUT_BYTES)
-        with ThreadPoolExecutor(2) as threads:
-            before, after = threads.map(lambda model: score(model, path), (self.root / "initial", trained))
+        before = spikemesh.evaluate(export(self.root / "initial", "int4"), path).bits_per_byte
+        after = spikemesh.evaluate(trained, path).bits_per_byte
         note = f"{len(text):,} held-out bytes, in 4 bits"
         self.report.record("loss.before", before, "bits per byte", note=note)
         self.report.record("loss.after", after, "bits per byte", note=note)
@@ -148,8 +148,3 @@ class Experiment:
 def _link_or_copy(source: str, target: str) -> None:
     """Link blobs, which never change, so that the initial weights take no extra space."""
     (os.link if "blobs" in Path(source).parts[-3:] else shutil.copy2)(source, target)
-
-
-def score(model: Path, text: Path) -> float:
-    output = subprocess.check_output([*COMMAND, "eval", model, "--data", text, "--quantize", "int4", "--json"])
-    return float(json.loads(output)["bits_per_byte"])

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from spikemesh.models.spiking.layers import StdpWindow
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
-from tests.support.stdp import stdp_drift
+from testbed.stdp import stdp_drift
 
 
 class Scheme(StrEnum):

@@ -70,7 +70,7 @@ def create_run(folder: Path, preset: str, overrides: Mapping[str, object], *opti
 
 def export(run: Path, weight_format: str) -> Path:
     """Export a run's model to a file beside its folder."""
-    path = run.with_name(f"{weight_format}.safetensors")
+    path = run.with_name(f"{run.name}.{weight_format}.safetensors")
     path.unlink(missing_ok=True)
     run_command("export", run, "-o", path, "--quantize", "none" if weight_format == "float" else weight_format)
     return path

@@ -7,7 +7,7 @@ import math
 import torch
 
 from spikemesh.models.spiking.layers import StdpWindow
-from tests.support.stdp import stdp_drift
+from testbed.stdp import stdp_drift
 
 WINDOW = StdpWindow(potentiation=0.7, potentiation_tau=3.0, depression_tau=5.0, depression_ratio=1.1)
 

@@ -20,8 +20,8 @@ from spikemesh.models.spiking.model import (
     initialize,
     measure_spike_rates,
 )
+from testbed.stdp import stdp_drift
 from tests.models.spiking.model.conftest import FULL_CONFIG, VARIANTS
-from tests.support.stdp import stdp_drift
 
 
 def record_events(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> dict[str, Tensor]:
