@@ -201,6 +201,7 @@ def test_folder_from_save_to_disk(datasets: Any, tmp_path: Path) -> None:
     assert read(tmp_path / "train") == SPLITS["train"]
 
 
+@pytest.mark.long
 def test_chat_turns_of_mixed_layout_in_arrow(datasets: Any, tmp_path: Path) -> None:
     write_files(tmp_path, {"a.jsonl": json.dumps({"turns": CHAT})})
     datasets.Dataset.from_json(str(tmp_path / "a.jsonl")).save_to_disk(tmp_path / "saved")

@@ -69,7 +69,6 @@ COMMANDS = {
     "join run --bind 203.0.113.1:0": "an address of this machine",
     "dashboard run --bind nonsense": "expected ip:port",
     "dashboard run --bind 0.0.0.0:8470": "needs a token",
-    "join run --set tensorboard=text.txt/logs": "Invalid path",
     "join TICKET --folder text.txt/node": "Invalid path",
     "join run --relay example.org": "http(s)://host:port",
     "init new --bucket memory://x": "memory://x",
@@ -119,6 +118,11 @@ def test_command_is_refused_at_once(run: Run, command: str, message: str) -> Non
     code, _, err = run(*shlex.split(command.replace("TICKET", TICKET)))
     assert code != 0
     assert message in " ".join(err.split())
+
+
+@pytest.mark.long
+def test_log_folder_is_refused_at_once(run: Run) -> None:
+    test_command_is_refused_at_once(run, "join run --set tensorboard=text.txt/logs", "Invalid path")
 
 
 def attach(run: str, **options: Any) -> None:
