@@ -80,7 +80,6 @@ UPDATE_PLACEHOLDER = "UPDATE"
 
 VALID_VALUES = {
     "bind": "127.0.0.1:0 [::1]:0",
-    "dashboard_bind": "127.0.0.1:0",
     "bucket": "folder s3://bucket/folder",
     "assignments": "model.d_model=32 train.budget_tokens=1024 keep-gb=1 precision=fp16 bucket=folder for=2h",
     "device": "auto cpu cuda mps",

@@ -20,6 +20,7 @@ import typer
 from spikemesh.errors import require_extras
 from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_MODELS, MEASURED_SPEEDUPS
 from spikemesh.lm.presets import DEFAULT_PRESET, Preset, parse_overrides, with_budget
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import (
@@ -158,6 +159,7 @@ def plan(
         mbit=mbit,
         dataset=dataset,
         tokens_per_s=tokens_per_s,
+        restore_gb=NodeConfig().restore_gb,
         is_public=public,
         num_sealers=sealers or 1,
         link=sealer_link,
