@@ -81,11 +81,11 @@ def summarize(rows: Sequence[Row]) -> str:
     """Describe the run in one line, with its progress and the guests' mean training loss."""
     nodes = [row.statistics for row in rows if row.statistics]
     workers = [node.worker for node in nodes if node.worker]
-    parts = [format_count(len(workers), "guest")]
-    if nodes:
-        newest = max(nodes, key=lambda node: node.num_tokens)
-        parts.append(f"round {newest.num_pools}")
-        parts.append(format_token_progress(newest.num_tokens, newest.budget_tokens))
+    if not workers:
+        return "waiting for the guests to start"
+    newest = max(nodes, key=lambda node: node.num_tokens)
+    parts = [format_count(len(workers), "guest"), f"round {newest.num_pools}"]
+    parts.append(format_token_progress(newest.num_tokens, newest.budget_tokens))
     if losses := [worker.loss for worker in workers if worker.loss is not None]:
         parts.append(f"loss {format_bpb(sum(losses) / len(losses))} bpb")
     return " · ".join(parts)

@@ -5,6 +5,7 @@ The demo's folder holds a folder and a log for each node, and the run's site.
 
 from __future__ import annotations
 
+import os
 import time
 from pathlib import Path
 
@@ -56,6 +57,8 @@ def run_demo(folder: Path) -> None:
     if folder.exists() and any(folder.iterdir()):
         raise SpikemeshError(f"{folder} is not empty.", hint="Choose another --folder.")
     treat_termination_as_interrupt()  # The demo then stops its nodes before it exits.
+    # The nodes inherit this. They share the cores, on which numpy's threads would spin while they wait for each other.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     start_s = time.monotonic()
 
     organizer = RunFolder(folder / ORGANIZER)
