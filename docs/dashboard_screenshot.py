@@ -20,7 +20,7 @@ from spikemesh.ui.site.folder import PAGE
 from tests.support.playground import launch_chromium
 
 ASSETS = Path(__file__).parent / "assets"
-MIN_PROGRESS = 0.85
+MIN_PROGRESS = 0.75
 SCALE = 1.5
 MARGIN_PX = 8
 DIGESTS_ARE_EQUAL = """() => {

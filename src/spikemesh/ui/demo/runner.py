@@ -32,9 +32,9 @@ from spikemesh.utils.units import format_duration, quote_path
 
 ABOUT = About(organizer="You", purpose="Teach a small model to write Python.")
 
-SAMPLE_PROMPT = b"class Reader:\n    def __init__(self"
-SAMPLE_BYTES = 200
-SAMPLE_TEMPERATURE = 0.7
+SAMPLE_PROMPT = b"def read(self, size):\n    if "
+SAMPLE_BYTES = 160
+SAMPLE_TEMPERATURE = 0.8
 
 
 def choose_folder() -> Path:
