@@ -165,6 +165,7 @@ def test_invalid_kernels_variable_is_usage_error(arguments: tuple[str, ...]) -> 
     assert result.returncode == 2 and result.stderr.startswith("spikemesh: SPIKEMESH_KERNELS must be one of")
 
 
+@pytest.mark.long
 def test_ticket_requires_running_node_or_bucket(run: Run, tmp_path: Path) -> None:
     node = create_fake_run(tmp_path / "node")
     peer = PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",))
