@@ -112,6 +112,7 @@ def cases(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Case]]:
     functional._passes_comparison.cache_clear()
 
 
+@pytest.mark.long
 def test_compile_error_is_logged_once_and_selects_torch(cases: list[Case], caplog: pytest.LogCaptureFixture) -> None:
     cases.append(make_failing_case(RuntimeError("at 3:4:\n  source\nunsupported target\n")))
     currents: Any = SimpleNamespace(is_cuda=True, device=GPU, dtype=torch.float16)
@@ -123,6 +124,7 @@ def test_compile_error_is_logged_once_and_selects_torch(cases: list[Case], caplo
 
 
 @pytest.mark.parametrize("error", [torch.OutOfMemoryError(), RuntimeError("Triton Error [CUDA]: out of memory")])
+@pytest.mark.long
 def test_out_of_memory_is_not_cached(cases: list[Case], error: Exception) -> None:
     cases.append(make_failing_case(error))
     with pytest.raises(torch.OutOfMemoryError):
