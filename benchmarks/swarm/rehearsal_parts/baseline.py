@@ -1,4 +1,4 @@
-"""Train the rehearsal's model with one tuned AdamW worker, from the same initial weights and with the same tokenizer."""
+"""Train the rehearsal's model with one tuned AdamW worker, from the same initial weights and tokenizer."""
 
 from __future__ import annotations
 

@@ -12,8 +12,7 @@ Creating and joining a run:
     bootstrap: Downloads the genesis and the initial weights for a joining node.
     target: Resolves a folder, a ticket or a page's URL.
     waiting: Waits for a public run's sealers.
-    capacity: Estimates a node's disk space and memory, and refuses a run that does not fit.
-    usage: Tells a volunteer what a new node will use.
+    costs: Estimates what a node will use, and refuses a run that does not fit.
     stop: Asks a node in another process to stop.
 
 The model:

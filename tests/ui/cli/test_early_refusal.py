@@ -44,6 +44,8 @@ class WorkStarted(BaseException):
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("early")
     (folder / "text.txt").write_text("some words to train on\n" * 500)
+    (folder / "old.svg").touch()
+    (folder / "old.html").touch()
     spikemesh.create(folder / "run", preset="tiny", data=folder / "text.txt")
     return folder
 
@@ -88,6 +90,8 @@ COMMANDS = {
     "generate run --watch --length 999999999": "at most 1,000 bytes",
     "generate run --watch -o missing/spikes.svg": "missing does not exist",
     "dashboard run --report missing/report.html": "missing does not exist",
+    "generate run --watch -o old.svg": "already exists",
+    "dashboard run --report old.html": "already exists",
     "generate --watch -o x.pdf": "ends in .svg or .png",
     "dashboard run --no-sample": "applies only with --report",
     "dashboard run --report a.html --bind 127.0.0.1:0": "cannot be combined with --report",

@@ -8,10 +8,11 @@ from typing import Any
 
 import typer
 
-from spikemesh.errors import require_extras
+from spikemesh.errors import CheckpointError, require_extras
 from spikemesh.lm.presets import PRESET_NAMES
 from spikemesh.run.config import parsing
 from spikemesh.ui.cli.arguments import usage_errors
+from spikemesh.utils.files.os_errors import check_writable
 
 
 def check_threads(num_threads: int | None) -> int | None:
@@ -22,6 +23,13 @@ def check_threads(num_threads: int | None) -> int | None:
             f"expected 1 to {num_cores} (the number of CPU cores), or 0 to let torch decide, got {num_threads}"
         )
     return num_threads
+
+
+def require_new_file(out: Path, *, force: bool) -> None:
+    """Refuse an `out` that exists or cannot be written. With `force`, an existing file is allowed."""
+    if out.is_dir() or (out.exists() and not force):
+        raise CheckpointError(f"{out} already exists. Choose another name, or use --force to overwrite a file.")
+    check_writable(out)
 
 
 def parse_node_options(assignments: list[str] | None) -> dict[str, Any]:

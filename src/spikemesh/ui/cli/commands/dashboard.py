@@ -13,9 +13,8 @@ import typer
 from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import refuse_options
-from spikemesh.ui.cli.options import DASHBOARD_BIND_HELP, NODE_ARGUMENT, start_dashboard
+from spikemesh.ui.cli.options import DASHBOARD_BIND_HELP, NODE_ARGUMENT, require_new_file, start_dashboard
 from spikemesh.ui.cli.render.text import escape_name
-from spikemesh.utils.files.os_errors import check_writable
 from spikemesh.utils.system.process import INTERRUPT_POLL_S, treat_termination_as_interrupt
 
 _report_option = partial(typer.Option, rich_help_panel="Save a report")
@@ -29,6 +28,7 @@ def dashboard(
         Path | None, _report_option(metavar="FILE", help="Save the page as this HTML file instead of serving it.")
     ] = None,
     sample: Annotated[bool, _report_option(help="Include text from the model, which may repeat its dataset.")] = True,
+    force: Annotated[bool, _report_option("--force", help="Overwrite the file if it exists.")] = False,
 ) -> None:
     """Show a node live in a web page, or save that page.
 
@@ -47,7 +47,7 @@ def dashboard(
     """
     folder = folder or find_default_folder()
     if report is None:
-        refuse_options(context, ["sample"], "applies only with --report")
+        refuse_options(context, ["sample", "force"], "applies only with --report")
         RunFolder.open_existing(folder)
         url = start_dashboard(context, folder, bind)
         print(f"dashboard {url}\nPress Ctrl-C to stop.", flush=True)
@@ -62,7 +62,7 @@ def dashboard(
         raise typer.BadParameter(
             f"expected a name that ends in .html, got {escape_name(report)}", param_hint="--report"
         )
-    check_writable(report)
+    require_new_file(report, force=force)
     write_report(folder, report, with_sample=sample)
     print(f"wrote {escape_name(report)}")
 

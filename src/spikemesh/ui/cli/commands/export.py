@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from spikemesh.errors import CheckpointError
 from spikemesh.models.loading import ARCHITECTURE, SavedModel, find_source_run
-from spikemesh.ui.cli.options import COLUMN_HELP, MODEL_ARGUMENT
+from spikemesh.ui.cli.options import COLUMN_HELP, MODEL_ARGUMENT, require_new_file
 from spikemesh.ui.cli.render.text import format_model_size
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.files.lock import is_locked
-from spikemesh.utils.files.os_errors import check_can_make_folder, check_writable
+from spikemesh.utils.files.os_errors import check_can_make_folder
 from spikemesh.utils.units import format_bytes, format_count
 
 if TYPE_CHECKING:
@@ -96,7 +95,7 @@ def export(
     if file_format == "hf":
         return _export_hf(source, out, data, column, force=force)
     _check_suffix(out)
-    _require_new_file(out, force=force)
+    require_new_file(out, force=force)
     from spikemesh.models.spiking.model import write_model_file
 
     with show_progress() as progress:
@@ -144,13 +143,6 @@ def _print_updates(source: Path, num_updates: int) -> None:
     print(f"the model has {format_count(num_updates, 'update')}{note}")
 
 
-def _require_new_file(out: Path, *, force: bool) -> None:
-    """Refuse an `out` that exists or cannot be written. With `force`, an existing file is allowed."""
-    if out.is_dir() or (out.exists() and not force):
-        raise CheckpointError(f"{out} already exists. Choose another name, or use --force to overwrite a file.")
-    check_writable(out)
-
-
 def _check_suffix(out: Path) -> None:
     """Require the suffix .safetensors, because other tools choose their loader by it."""
     if out.suffix.lower() != ".safetensors":
@@ -167,14 +159,14 @@ def _export_attached(folder: RunFolder, source: Path, out: Path, *, force: bool)
         if out.is_file() or out.suffix[1:].isalpha():
             raise typer.BadParameter("a LoRA adapter is a folder. Pass a name such as adapter/", param_hint="--out")
         if out.exists():
-            _require_new_file(out / ADAPTER_WEIGHTS, force=force)
+            require_new_file(out / ADAPTER_WEIGHTS, force=force)
         check_can_make_folder(out)
         merged = read_merged_weights(source)
         notes = export_adapter(folder, merged, out)
         print(f"{out}: a LoRA adapter for PeftModel.from_pretrained.")
     else:
         _check_suffix(out)
-        _require_new_file(out, force=force)
+        require_new_file(out, force=force)
         merged = read_merged_weights(source)
         notes = export_state_dict(folder, merged, out)
         print(f"{out}: the state dict in float32, {format_bytes(out.stat().st_size)}.")

@@ -19,12 +19,11 @@ from spikemesh.models.loading import SavedModel, find_source_run
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE, SHIPPED_PROMPT
 from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
-from spikemesh.ui.cli.options import MODEL_HELP
+from spikemesh.ui.cli.options import MODEL_HELP, require_new_file
 from spikemesh.ui.cli.render.text import print_json
 from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import format_compact, sanitize_text
 from spikemesh.utils.files import write_file_atomic
-from spikemesh.utils.files.os_errors import check_writable
 from spikemesh.utils.system.terminal import has_small_font
 
 if TYPE_CHECKING:
@@ -87,6 +86,7 @@ def generate(
         Path | None,
         _watch_option("--out", "-o", help="Save an .svg or .png instead of printing."),
     ] = None,
+    force: Annotated[bool, _watch_option("--force", help="Overwrite the image if it exists.")] = False,
 ) -> None:
     """Generate text with a trained model, or watch its spikes.
 
@@ -106,10 +106,12 @@ def generate(
     """
     if watch:
         refuse_options(context, ["stop", "top_k", "top_p", "as_json"], "cannot be combined with --watch")
-        if out is not None:
+        if out is None:
+            refuse_options(context, ["force"], "applies only with --out/-o")
+        else:
             find_source_run(source)
             _check_image_suffix(out)
-            check_writable(out)
+            require_new_file(out, force=force)
             require_extras("plot", what="saving an image")
         num_bytes = DEFAULT_WATCH_LENGTH if length is None else length
         trace = _record_spikes(source, encode_prompt(prompt, source), num_bytes, temperature=temperature, seed=seed)
@@ -122,7 +124,7 @@ def generate(
             print(f"{out}: {len(trace.tokens)} tokens, from a model with {len(trace.spikes)} layers of neurons.")
         return
 
-    refuse_options(context, ["out"], "applies only with --watch")
+    refuse_options(context, ["out", "force"], "applies only with --watch")
     if length == 0:
         context.fail("--length 0 applies only with --watch.")
     generator = load_generator(SavedModel(source))
