@@ -27,6 +27,7 @@ from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import pages
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, Update
 from spikemesh.swarm.ledger.ledger import Ledger
+from spikemesh.swarm.pooling import copies
 from spikemesh.swarm.roles import sealer_choice
 from spikemesh.ui.cli import main
 from spikemesh.ui.cli.commands import join
@@ -51,8 +52,9 @@ MODEL = replace(
 FAVORITE_VARIABLE = "SOAK_FAVORITE_SEALER"
 """The key of the sealer that a guest asks first. Otherwise, chance could leave the witness without guests."""
 
-CACHED_PAGES = 3
-"""The usual cache of the history would take the whole hour to fill, which looks like a leak."""
+CACHED_PAGES = 2
+NUM_FINGERPRINTS = 16
+"""The usual caches of the history and of the guests' updates would take the whole hour to fill, like a leak."""
 
 
 class Attempt(msgspec.Struct):
@@ -135,6 +137,8 @@ async def make_worker(session: NodeSession, _: training_side.TrainingSetup) -> W
 
 if __name__ == "__main__":
     pages.CACHED_PAGES = CACHED_PAGES
+    copies.NUM_COMPARED = NUM_FINGERPRINTS
+    copies.NUM_REMEMBERED = NUM_FINGERPRINTS
     join.LANGUAGE_MODEL = MODEL
     favorite = bytes.fromhex(os.environ[FAVORITE_VARIABLE])
     sealer_choice.rank_sealers = lambda sealers, _: sorted(sealers, key=lambda key: (key != favorite, key))

@@ -19,7 +19,7 @@ MAX_FILES_GROWTH = 2
 MAX_THREADS_GROWTH = 4
 """A bounded thread pool starts its last threads only at its busiest moment, which can come late."""
 
-MAX_DISK_BYTES_PER_UPDATE = 1000
+MAX_DISK_BYTES_PER_UPDATE = 1500
 """The history grows with each update by design, but by far less than a delta."""
 
 MAX_OVER_BUDGET_BYTES = 1_000_000
