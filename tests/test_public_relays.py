@@ -32,5 +32,5 @@ def test_benchmarks_turn_public_relays_off() -> None:
 )
 def test_ci_scripts_turn_public_relays_off(path: Path) -> None:
     text = path.read_text()
-    if path.name != "step":  # It only shows the progress of an installation.
+    if path.name not in ("step", "requirements"):  # They only help to install.
         assert f"export {VARIABLE}=none\n" in text or f'os.environ["{VARIABLE}"] = "none"\n' in text
