@@ -16,7 +16,7 @@ README = (ROOT / "README.md").read_text()
 
 
 def test_readme_and_documentation_are_short() -> None:
-    assert len(README.split()) <= 800
+    assert len(README.split()) <= 700
     # The specifications have no limit, because they must give the reason for each rule.
     pages = [page for page in (ROOT / "docs").rglob("*.md") if page.parent.name != "design"]
     assert sum(len(page.read_text().split()) for page in pages) <= 40_000
