@@ -48,17 +48,10 @@ if IS_WINDOWS:
 if IS_WINDOWS:
     ctypes.WinDLL("user32").GetDesktopWindow()
 
-# Every run that a test creates has an admin key, which must not end up in the developer's home folder.
-os.environ["SPIKEMESH_ADMIN_KEYS"] = tempfile.mkdtemp(prefix="spikemesh-admin-keys-")
-atexit.register(shutil.rmtree, os.environ["SPIKEMESH_ADMIN_KEYS"], ignore_errors=True)
-
-# Nor must the folder of a node that joins without naming one.
-os.environ["SPIKEMESH_NODES"] = tempfile.mkdtemp(prefix="spikemesh-nodes-")
-atexit.register(shutil.rmtree, os.environ["SPIKEMESH_NODES"], ignore_errors=True)
-
-# Tests must neither find the user's own model files, nor leave theirs behind.
-os.environ["SPIKEMESH_FAMILIES"] = tempfile.mkdtemp(prefix="spikemesh-families-")
-atexit.register(shutil.rmtree, os.environ["SPIKEMESH_FAMILIES"], ignore_errors=True)
+# Tests must neither find the developer's admin keys, nodes and model files, nor leave their own in the home folder.
+for variable in ("SPIKEMESH_ADMIN_KEYS", "SPIKEMESH_NODES", "SPIKEMESH_FAMILIES"):
+    os.environ[variable] = tempfile.mkdtemp(prefix="spikemesh-")
+    atexit.register(shutil.rmtree, os.environ[variable], ignore_errors=True)
 
 # No test may contact the public relays. The processes that a test starts inherit this.
 os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import doctest
 import multiprocessing
-import os
 import shutil
 import threading
 from pathlib import Path
@@ -192,19 +192,13 @@ def test_finished_run_is_extended_in_place_whether_or_not_its_node_runs(tmp_path
 
     run.steer(tokens="2k")
     assert run.statistics().worker.state != "done" and run.statistics().budget_tokens == 2000
+    lines: list[tuple[int, str]] = []
     with spikemesh.join(created, **OPTIONS) as run:
-        run.wait(hang.HANG_S)
+        run.wait(hang.HANG_S, on_progress=lambda line: lines.append((threading.get_ident(), line)))
+    assert {thread for thread, _ in lines} == {threading.get_ident()}, "progress is reported in the calling thread"
+    assert lines[-1][1].startswith("done") and "4 updates" in lines[-1][1]
     assert [entry.round for entry in run.log()] == [1, 2, 3, 4]
     assert "alice" in run.members().active_invites and run.members().members[0].num_tokens == 4 * TINY_ROUND
-
-
-@pytest.mark.long
-def test_wait_reports_progress_in_the_calling_thread(tmp_path: Path) -> None:
-    lines: list[tuple[int, str]] = []
-    with spikemesh.join(spikemesh.create(tmp_path / "run", preset="tiny", tokens=2 * TINY_ROUND), **OPTIONS) as run:
-        run.wait(on_progress=lambda line: lines.append((threading.get_ident(), line)))
-    assert {thread for thread, _ in lines} == {threading.get_ident()}
-    assert lines[-1][1].startswith("done") and "2 updates" in lines[-1][1]
 
 
 @pytest.mark.long
@@ -254,12 +248,10 @@ def test_run_with_bucket_has_a_ticket_without_a_node(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_public_docstring_examples_run(tmp_path: Path) -> None:
     """Lazy exports appear in dir(), have docstrings, and their examples run. Each example builds on the last."""
-    assert set(spikemesh.__all__) <= set(dir(spikemesh))
-    here = Path.cwd()
+    assert set(spikemesh.__all__) <= set(dir(spikemesh)) and not hasattr(spikemesh, "nothing")
     finder = doctest.DocTestFinder(recurse=False)
     runner = doctest.DocTestRunner()
-    os.chdir(tmp_path)
-    try:
+    with contextlib.chdir(tmp_path):
         run_names = ("create", "open", "join", "Run", "generate", "export_hf", "watch", "SpikeFigure")
         for name in (*run_names, "merge", "verify", "inspect"):
             member = getattr(spikemesh, name)
@@ -270,11 +262,4 @@ def test_public_docstring_examples_run(tmp_path: Path) -> None:
         RunFolder(Path("runs/mine")).write_config(NodeConfig(bind=OPTIONS["bind"]))
         (example,) = finder.find(spikemesh.Run.invite, "invite", globs={})
         runner.run(example)
-    finally:
-        os.chdir(here)
     assert runner.summarize().failed == 0
-
-
-def test_unknown_attribute_raises() -> None:
-    with pytest.raises(AttributeError, match="attribute nothing"):
-        spikemesh.nothing  # noqa: B018

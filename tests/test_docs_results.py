@@ -11,14 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from docs.results import (
-    FIGURE,
-    FigureError,
-    Result,
-    find_changes,
-    main,
-    render_line,
-)
+from docs.results import FIGURE, FigureError, Result, find_changes, main, render_line
 
 ROOT = Path(__file__).parent.parent
 DOCUMENTS = {path.stem: json.loads(path.read_text()) for path in (ROOT / "benchmarks" / "results").glob("*.json")}

@@ -7,7 +7,6 @@ import re
 import shutil
 import ssl
 import subprocess
-import threading
 import tomllib
 import zipfile
 from collections.abc import Iterator, Sequence
@@ -22,6 +21,7 @@ from spikemesh import __version__
 from spikemesh.ui.site.installer import pack_archive, write_installer
 from spikemesh.ui.site.release import Build, Index, Release
 from spikemesh.utils.system.install import CUDA_BUILDS, TORCH_VERSION
+from testbed.network.dataset_server import serve_in_thread
 
 ROOT = Path(__file__).parents[2]
 
@@ -102,11 +102,8 @@ def serve(folder: Path, port: int = 0, certificate: Path | None = None) -> Itera
             context.load_cert_chain(certificate, certificate.with_suffix(".key"))
             server.socket = context.wrap_socket(server.socket, server_side=True)
             host.url = host.url.replace("http:", "https:")
-        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
-        try:
+        with serve_in_thread(server):
             yield host
-        finally:
-            server.shutdown()
 
 
 def write_certificate(folder: Path) -> Path:

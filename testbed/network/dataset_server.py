@@ -7,11 +7,13 @@ import re
 import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import accumulate
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 from urllib.parse import unquote, urlsplit
+
+Server = TypeVar("Server", bound=ThreadingHTTPServer)
 
 REPO = "owner/name"
 COMMIT = "c0ffee" + "0" * 34
@@ -85,13 +87,17 @@ class DatasetServer(ThreadingHTTPServer):
 
 
 @contextmanager
-def serve_dataset(files: Mapping[str, Content] = {}) -> Iterator[DatasetServer]:
-    with DatasetServer(files) as server:
+def serve_in_thread(server: Server) -> Iterator[Server]:
+    with server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
             yield server
         finally:
             server.shutdown()
+
+
+def serve_dataset(files: Mapping[str, Content] = {}) -> AbstractContextManager[DatasetServer]:
+    return serve_in_thread(DatasetServer(files))
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -21,7 +21,6 @@ from collections.abc import Collection, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import TracebackType
 
 from testbed.hang import HANG_S
 
@@ -122,7 +121,8 @@ class Lab:
                 stdout=subprocess.PIPE,
                 text=True,
             )
-            self._cleanup.callback(self._stop_delay_line)
+            self._cleanup.enter_context(self._delay_line)
+            self._cleanup.callback(self._delay_line.kill)
             assert self._delay_line.stdout is not None
             if self._delay_line.stdout.readline() != "ready\n":
                 raise RuntimeError("the delay line cannot open its TUN device")
@@ -133,9 +133,7 @@ class Lab:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self._cleanup.close()
 
     def host(self, name: str, *, nat: bool = False) -> Host:
@@ -207,13 +205,6 @@ class Lab:
         if forwards:
             run(*inside, "net.ipv4.ip_forward=1")
         return namespace
-
-    def _stop_delay_line(self) -> None:
-        self._delay_line.kill()
-        self._delay_line.wait()
-        for pipe in (self._delay_line.stdin, self._delay_line.stdout):
-            assert pipe is not None
-            pipe.close()
 
 
 def both_ways(one: Iterable[Host], other: Iterable[Host]) -> list[tuple[Host, Host]]:

@@ -17,14 +17,8 @@ class RelayProcess:
     """A relay process on a lab host."""
 
     def __init__(self, host: Host, *distances: str) -> None:
-        self._command = [
-            *host.prefix,
-            sys.executable,
-            "-m",
-            "testbed.network.relay",
-            f"{host.public}:{PORT}",
-            *distances,
-        ]
+        address = f"{host.public}:{PORT}"
+        self._command = [*host.prefix, sys.executable, "-m", "testbed.network.relay", address, *distances]
 
     def start(self) -> None:
         self._process = subprocess.Popen(self._command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
@@ -34,9 +28,7 @@ class RelayProcess:
 
     def kill(self) -> None:
         self._process.kill()
-        self._process.wait()
-        assert self._process.stdout is not None
-        self._process.stdout.close()
+        self._process.communicate()
 
 
 def serve_on_loopback(stack: ExitStack, host: Host, folder: Path) -> str:

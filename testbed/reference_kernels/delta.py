@@ -40,19 +40,8 @@ from testbed.reference_kernels.positions import (
     Positions,
     decode_chunk,
     encode_chunk,
-    encode_positions,
+    encode_positions,  # noqa: F401  The compiled module has it too.
 )
-
-__all__ = [
-    "MalformedSection",
-    "accumulate",
-    "count_magnitudes",
-    "decode_sections",
-    "encode_positions",
-    "quantize",
-    "select_largest",
-    "sum_squares",
-]
 
 SCALE_CANDIDATES = (0, -1, 1, -2, -3)
 """Scale bytes to try, as offsets from the smallest scale that does not clip a group's largest value.

@@ -23,7 +23,7 @@ from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Offload, run_inline
-from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta
+from spikemesh.swarm.codec import compute_run_id
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import BUDGET_BYTES, Ledger
@@ -31,10 +31,17 @@ from spikemesh.swarm.ledger.store_protocol import NodeStorage
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import Vector
-from testbed.deltas import select_top_k
 from testbed.simulator import VirtualClock, run_in_virtual_time
 from testbed.simulator.disk import MemoryStore
-from testbed.simulator.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, THETA0, make_identity
+from testbed.simulator.fixtures import (
+    ADMIN_KEY,
+    GENESIS,
+    INVITE,
+    NUM_COORDINATES,
+    THETA0,
+    encode_changes,
+    make_identity,
+)
 from testbed.simulator.guests import to_signs
 from testbed.simulator.memory_transport import Link, MemoryNetwork, MemoryTransport
 
@@ -189,15 +196,9 @@ class NumpyTrainer(LocalModel):
 
     def compute_update(self, num_workers: int, staleness: float) -> RoundResult:
         self.updates.append((num_workers, staleness))
-        update = self.live - self.base
-        indices = select_top_k(update, 0.25)
-        delta = QuantizedDelta.from_values(
-            update[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent
-        )
+        delta = encode_changes(self.live - self.base)
         self.live = self.base.copy()
-        return RoundResult(
-            delta=encode_delta(delta), weight=max(1, 4096 // num_workers), num_tokens=2 * self.inner_steps
-        )
+        return RoundResult(delta=delta, weight=max(1, 4096 // num_workers), num_tokens=2 * self.inner_steps)
 
     def state(self, *, copy: bool) -> dict[str, npt.NDArray[Any]]:
         return {"step": np.array([self.step])}

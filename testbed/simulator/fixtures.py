@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 from blake3 import blake3
 
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_proof, sign_record
@@ -58,10 +59,14 @@ RUN_ID = compute_run_id(GENESIS)
 def make_delta(seed: int) -> bytes:
     """Return an encoded delta with random values for a quarter of the parameters."""
     values = np.random.default_rng(seed).standard_normal(NUM_COORDINATES).astype(np.float32) * 0.01
+    return encode_changes(values)
+
+
+def encode_changes(values: npt.NDArray[np.float32]) -> bytes:
+    """Return the largest quarter of `values` as the encoded delta of a member."""
     indices = select_top_k(values, 0.25)
-    return encode_delta(
-        QuantizedDelta.from_values(values[indices], indices, NUM_COORDINATES, TOP_K, GENESIS.fixed_point_exponent)
-    )
+    delta = QuantizedDelta.from_values(values[indices], indices, len(values), TOP_K, GENESIS.fixed_point_exponent)
+    return encode_delta(delta)
 
 
 @lru_cache(maxsize=65_536)

@@ -16,23 +16,13 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.errors import DataUnavailable
-from spikemesh.swarm.codec import (
-    TOP_K,
-    QuantizedDelta,
-    Selection,
-    SignDelta,
-    encode_delta,
-    encode_signs,
-    select_groups,
-    sign_record,
-)
+from spikemesh.swarm.codec import Selection, SignDelta, encode_signs, select_groups, sign_record
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, Update
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles.schedule import get_round_s
 from spikemesh.utils.coordinates import Vector
-from testbed.deltas import select_top_k
-from testbed.simulator.fixtures import GENESIS, THETA0
+from testbed.simulator.fixtures import GENESIS, THETA0, encode_changes
 
 PUBLIC_GENESIS = replace(GENESIS, is_public=True)
 
@@ -85,10 +75,7 @@ class QuadraticModel:
 
     def make_delta(self, theta: Vector, seed: int, signal: float = SIGNAL) -> bytes:
         """Return such changes as the encoded delta of a member."""
-        values = self.make_changes(theta, seed, signal)
-        indices = select_top_k(values, 0.25)
-        exponent = GENESIS.fixed_point_exponent
-        return encode_delta(QuantizedDelta.from_values(values[indices], indices, len(values), TOP_K, exponent))
+        return encode_changes(self.make_changes(theta, seed, signal))
 
     def make_signs(self, theta: Vector, seed: int, signal: float = SIGNAL, selection: Selection = ALL_GROUPS) -> bytes:
         """Return such changes as the encoded delta of a guest."""

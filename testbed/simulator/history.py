@@ -20,10 +20,16 @@ from spikemesh.swarm.crdt import Record, Replica
 from testbed.deltas import decode_delta, to_fixed_point
 from testbed.sealing import get_visible
 from testbed.simulator.fixtures import NUM_COORDINATES
+from testbed.simulator.forgery import read_sum
 
 
 class InvariantViolation(AssertionError):
     """An update was lost or counted twice, or the nodes ended up with different weights."""
+
+
+def expect(condition: bool, message: str) -> None:
+    if not condition:
+        raise InvariantViolation(message)
 
 
 class History:
@@ -73,17 +79,12 @@ class History:
         """Check that all replicas are equal, and that each acknowledged update is applied exactly once."""
         self.check_digests(replicas.values())
         sets = Counter(replica.records.digest for replica in replicas.values())
-        if len(sets) != 1:
-            raise InvariantViolation(
-                f"the {len(replicas)} nodes did not converge: they have {len(sets)} different record sets"
-            )
+        expect(len(sets) == 1, f"{len(replicas)} nodes did not converge: they have {len(sets)} different record sets")
         replica = next(iter(replicas.values()))
         if missing := [record for record in self.acknowledged.values() if record.id not in replica.records]:
             raise InvariantViolation(f"{len(missing)} of {len(self.acknowledged)} acknowledged updates are lost")
-        if not np.array_equal(
-            self._compute_reference(replica), np.concatenate([c.values for c in replica.accumulator.chunks])
-        ):
-            raise InvariantViolation("the accumulator does not equal the sum of the visible updates")
+        is_exact = np.array_equal(self._compute_reference(replica), read_sum(replica))
+        expect(is_exact, "the accumulator does not equal the sum of the visible updates")
 
     def _compute_reference(self, replica: Replica) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
         """Sum the visible deltas with plain NumPy, independently of the accumulator code."""

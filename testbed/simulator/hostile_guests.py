@@ -71,15 +71,11 @@ async def connect(swarm: PublicSwarm) -> LimitedTransport:
     return transport
 
 
-async def _ask(transport: LimitedTransport, victim: PeerAddress, request: Message) -> None:
-    with contextlib.suppress(PeerUnreachable):
-        await transport.request(victim, encode_message(request), timeout_s=60.0, max_reply_bytes=1 << 30)
-
-
 async def hold_permit(swarm: PublicSwarm, victim: PeerAddress) -> None:
     """Download the same part of the initial weights forever, and claim that it is urgent."""
     transport = await connect(swarm)
     request = GetBlob(hash=swarm.genesis.init_hash, offset=0, length=multipart.PART_BYTES, is_urgent=True)
     while True:
-        await _ask(transport, victim, request)
+        with contextlib.suppress(PeerUnreachable):
+            await transport.request(victim, encode_message(request), timeout_s=60.0, max_reply_bytes=1 << 30)
         await asyncio.sleep(1.0)

@@ -107,21 +107,17 @@ class SimulatedTransport:
 
     def __init__(self, network: Network, *, id: bytes) -> None:
         self._network = network
-        self._address = PeerAddress(id=id)
+        self.address = PeerAddress(id=id)
         self._handler: Handler | None = None
         self._pending: dict[asyncio.Future[bytes], None] = {}
         self._handlers: dict[asyncio.Task[bytes], None] = {}
         self._sent_bytes = self._received_bytes = 0
 
-    @property
-    def address(self) -> PeerAddress:
-        return self._address
-
     async def start(self, handler: Handler) -> None:
-        if self._address.id in self._network.transports:
-            raise ValueError(f"peer {self._address} is already in this network")
+        if self.address.id in self._network.transports:
+            raise ValueError(f"peer {self.address} is already in this network")
         self._handler = handler
-        self._network.transports[self._address.id] = self
+        self._network.transports[self.address.id] = self
 
     async def request(self, peer: PeerAddress, message: bytes, *, timeout_s: float, max_reply_bytes: int) -> bytes:
         if self._handler is None:
@@ -147,12 +143,12 @@ class SimulatedTransport:
             raise PeerUnreachable(
                 f"the reply from peer {peer} has {len(data)} bytes, but the limit is {max_reply_bytes}"
             )
-        self._network.observer(self._address.id, peer.id, data, True)
+        self._network.observer(self.address.id, peer.id, data, True)
         self._received_bytes += len(data)
         return data
 
     def _send(self, peer: bytes, message: bytes, reply: asyncio.Future[bytes]) -> None:
-        self._network.observer(self._address.id, peer, message, False)
+        self._network.observer(self.address.id, peer, message, False)
         self._sent_bytes += len(message)
 
         def arrive() -> None:
@@ -160,9 +156,9 @@ class SimulatedTransport:
             if receiver is None:
                 _fail(reply, f"peer {peer.hex()[:10]} is offline")
             else:
-                receiver._answer(self._address.id, message, reply)
+                receiver._answer(self.address.id, message, reply)
 
-        self._network.deliver(self._address.id, peer, arrive)
+        self._network.deliver(self.address.id, peer, arrive)
 
     def _answer(self, sender: bytes, message: bytes, reply: asyncio.Future[bytes]) -> None:
         assert self._handler is not None
@@ -179,7 +175,7 @@ class SimulatedTransport:
                 return
             self._sent_bytes += len(task.result())
             self._network.deliver(
-                self._address.id, sender, lambda: None if reply.done() else reply.set_result(task.result())
+                self.address.id, sender, lambda: None if reply.done() else reply.set_result(task.result())
             )
 
         task.add_done_callback(send_reply)
@@ -198,7 +194,7 @@ class SimulatedTransport:
     async def close(self) -> None:
         """Fail all pending requests with `PeerUnreachable`, and cancel the running handlers."""
         self._handler = None
-        self._network.transports.pop(self._address.id, None)
+        self._network.transports.pop(self.address.id, None)
         for reply in self._pending:
             _fail(reply, "this node's transport was closed")
         handlers = [*self._handlers]

@@ -58,7 +58,7 @@ class MemoryTransport:
         self, network: MemoryNetwork, *, id: bytes, addresses: tuple[str, ...] = (), limits: Limits | None = None
     ) -> None:
         self._network = network
-        self._address = PeerAddress(id=id, addresses=addresses)
+        self.address = PeerAddress(id=id, addresses=addresses)
         self._limits = limits or Limits()
         self._dispatcher: Dispatcher | None = None
         self._closed = False
@@ -67,20 +67,16 @@ class MemoryTransport:
         self._sent_bytes = 0
         self._received_bytes = 0
 
-    @property
-    def address(self) -> PeerAddress:
-        return self._address
-
     async def wait_for_relay(self, timeout_s: float) -> bool:
         return False
 
     async def start(self, handler: Handler) -> None:
         if self._dispatcher is not None or self._closed:
             raise ValueError("a transport can be started only once")
-        if self._address.id in self._network.nodes:
-            raise ValueError(f"peer {self._address} is already in this network")
+        if self.address.id in self._network.nodes:
+            raise ValueError(f"peer {self.address} is already in this network")
         self._dispatcher = Dispatcher(handler, self._limits)
-        self._network.nodes[self._address.id] = self
+        self._network.nodes[self.address.id] = self
 
     async def request(self, peer: PeerAddress, message: bytes, *, timeout_s: float, max_reply_bytes: int) -> bytes:
         if self._dispatcher is None or self._closed:
@@ -93,11 +89,11 @@ class MemoryTransport:
         )
 
     async def _exchange(self, peer: PeerAddress, message: bytes, max_reply_bytes: int) -> bytes:
-        own_id = self._address.id
+        own_id = self.address.id
         node = self._network.nodes.get(peer.id)
         if node is None or node is self:
             raise PeerUnreachable(f"peer {peer} is not another node of this network")
-        if node._address.addresses and not {*node._address.addresses} & {*peer.addresses}:
+        if node.address.addresses and not {*node.address.addresses} & {*peer.addresses}:
             raise PeerUnreachable(f"peer {peer} is not at that address")
         self._sent_bytes += HEADER.size + len(message)
         await self._network.deliver(own_id, peer.id)
@@ -115,7 +111,7 @@ class MemoryTransport:
 
     async def _serve(self, sender: bytes, message: bytes) -> tuple[FrameKind, bytes]:
         if self._dispatcher is None or self._closed:
-            raise PeerUnreachable(f"peer {self._address} is closed")
+            raise PeerUnreachable(f"peer {self.address} is closed")
         if len(message) > self._limits.max_request_bytes:
             return FrameKind.TOO_LARGE, b""
         async with self._dispatcher.handler_permits.hold(sender):
@@ -136,7 +132,7 @@ class MemoryTransport:
 
     async def close(self) -> None:
         self._closed = True
-        if self._network.nodes.get(self._address.id) is self:
-            del self._network.nodes[self._address.id]
+        if self._network.nodes.get(self.address.id) is self:
+            del self._network.nodes[self.address.id]
         await self._requests.close()
         await self._answers.close()

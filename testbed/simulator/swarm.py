@@ -26,16 +26,7 @@ from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.transport import PeerAddress
 from testbed.simulator.clock import VirtualClock
 from testbed.simulator.disk import MemoryStore
-from testbed.simulator.fixtures import (
-    ADMIN_KEY,
-    GENESIS,
-    INVITE,
-    RUN_ID,
-    THETA0,
-    make_identity,
-    make_update,
-    peer_id,
-)
+from testbed.simulator.fixtures import ADMIN_KEY, GENESIS, INVITE, RUN_ID, THETA0, make_identity, make_update, peer_id
 from testbed.simulator.history import History, InvariantViolation
 from testbed.simulator.links import Links, Network, NetworkConditions, SimulatedTransport
 from testbed.simulator.traffic import TrafficMeter
@@ -87,7 +78,7 @@ class Swarm:
         self._running: dict[int, AsyncExitStack] = {}
         # The run keeps its id even if it is public, so that the signed fixtures stay valid.
         self._genesis = msgspec.structs.replace(GENESIS, is_public=accepts_pools)
-        self._seed = seed
+        self.seed = seed
         self._measure_traffic = measure_traffic
         self._network = Network(links=self.links, rng=random.Random(f"links {seed}"), observer=self._observe)
 
@@ -119,6 +110,15 @@ class Swarm:
             bootstrap.result()
         return node
 
+    async def start_all(self, num_nodes: int, num_publishers: int | None = None) -> None:
+        """Start all nodes at once, each with the addresses of up to three others.
+
+        Then the first `num_publishers` nodes (by default, all nodes) publish one update each.
+        """
+        contacts = [self.rng.sample(range(index), min(3, index)) for index in range(num_nodes)]
+        await asyncio.gather(*(self.start(index, *node_contacts) for index, node_contacts in enumerate(contacts)))
+        await asyncio.gather(*map(self.publish, range(num_nodes if num_publishers is None else num_publishers)))
+
     async def open(
         self, member: Member, ledger: Ledger | None = None, prepare: Callable[[Node], None] = lambda node: None
     ) -> Node:
@@ -131,7 +131,7 @@ class Swarm:
         """
         ledger = ledger or Ledger(member.store, self._genesis, RUN_ID, THETA0, member.budget_bytes)
         stack = AsyncExitStack()
-        rng = random.Random(f"node {self._seed} {member.index} {self.history.counts['start']}")
+        rng = random.Random(f"node {self.seed} {member.index} {self.history.counts['start']}")
         transport = self.make_transport(member.index)
         node = Node(
             identity=make_identity(member.index),

@@ -14,7 +14,6 @@ import random
 import signal
 import subprocess
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -174,23 +173,20 @@ class Swarm:
         assert last.startswith("spikemesh: "), last
         self.ends[{5: "disk full", 7: "disk read-only", EXIT_NO_PEER: "no peer"}[code]] += 1
 
-    def wait_until(self, condition: Callable[[], bool]) -> float:
+    def wait_until(self, condition: Callable[[], bool]) -> None:
         """Wait for `condition`, and fail if a volunteer exits in the meantime."""
 
         def check_alive() -> None:
             self.server.poll()
             assert not self.server.ended, [m.log_path.read_text()[-2000:] for m in self.members]
 
-        return wait_until(condition, self.describe, check_alive)
+        wait_until(condition, self.describe, check_alive)
 
     def describe(self) -> object:
         return self.ends, [member.statistics() for member in self.members]
 
 
-def test_repeated_kills_lose_and_duplicate_nothing(
-    server: ForkServer, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    start_s = time.monotonic()
+def test_repeated_kills_lose_and_duplicate_nothing(server: ForkServer, tmp_path: Path) -> None:
     swarm = Swarm(tmp_path, server)
     first, *others = swarm.members
     swarm.start(first, with_fault=False)
@@ -200,16 +196,9 @@ def test_repeated_kills_lose_and_duplicate_nothing(
     swarm.kill_repeatedly(others, FIRST_KILLS)
     server.signal(first.name, signal.SIGKILL)
     swarm.kill_repeatedly(swarm.members, NUM_KILLS)
-    took_s = restart_and_converge(swarm)
+    restart_and_converge(swarm)
     replica = audit(swarm.members)
     num_sealed = replica.records.manifest.body.num_updates
-    with capsys.disabled():
-        print(  # noqa: T201
-            f"\n{swarm.num_started} starts of {NUM_VOLUNTEERS} volunteers: {dict(swarm.ends)}; "
-            f"{sum(len(m.acknowledged()) for m in swarm.members)} acknowledged, {replica.records.num_visible} held, "
-            f"{num_sealed} sealed, equal {took_s:.1f} s after the last start; "
-            f"{time.monotonic() - start_s:.0f} s in all"
-        )
     assert swarm.ends["killed at a call"] > NUM_KILLS / 4 < swarm.ends["killed at a moment"]
     assert swarm.ends["disk full"] and swarm.ends["disk read-only"]
     assert replica.records.num_visible > NUM_KILLS
@@ -217,8 +206,8 @@ def test_repeated_kills_lose_and_duplicate_nothing(
     assert not [*tmp_path.glob("*/identity-*.key")], "a node falsely detected a duplicate key"
 
 
-def restart_and_converge(swarm: Swarm) -> float:
-    """Restart all volunteers without faults, wait for convergence, and stop them. Return the waiting time."""
+def restart_and_converge(swarm: Swarm) -> None:
+    """Restart all volunteers without faults, wait for convergence, and stop them."""
     server = swarm.server
     for member in swarm.members:
         server.signal(member.name, signal.SIGKILL)
@@ -226,12 +215,11 @@ def restart_and_converge(swarm: Swarm) -> float:
     for member in swarm.members:
         member.hold()
         swarm.start(member, with_fault=False)
-    took_s = swarm.wait_until(lambda: all_same([m.statistics() for m in swarm.members]))
+    swarm.wait_until(lambda: all_same([m.statistics() for m in swarm.members]))
     for member in swarm.members:
         server.signal(member.name, signal.SIGINT)
     wait_until(server.is_empty, swarm.describe)
     assert set(server.ended.values()) == {0}, server.ended
-    return took_s
 
 
 def all_same(statuses: list[NodeStatistics | None]) -> bool:

@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from playwright.sync_api import Browser, Page, Worker, sync_playwright
+from playwright.sync_api import Browser, Page, Worker, expect, sync_playwright
 
 from docs.playground.build import PAGE, compile_runtime
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE
 from testbed.hang import HANG_S
-
-
-class QuietHandler(SimpleHTTPRequestHandler):
-    def log_message(self, format: str, *args: object) -> None:
-        pass
+from testbed.installer.host import serve
 
 
 @contextmanager
@@ -30,16 +23,13 @@ def serve_playground(model_path: Path) -> Iterator[str]:
         folder = shutil.copytree(PAGE, Path(root, "project", "playground"))
         compile_runtime(folder)
         shutil.copyfile(model_path, folder / SHIPPED_FILE.name)
-        with ThreadingHTTPServer(("127.0.0.1", 0), partial(QuietHandler, directory=root)) as server:
-            threading.Thread(target=server.serve_forever, daemon=True).start()
-            try:
-                yield f"http://127.0.0.1:{server.server_port}/project/playground/index.html"
-            finally:
-                server.shutdown()
+        with serve(Path(root)) as host:
+            yield f"{host.url}/project/playground/index.html"
 
 
 @contextmanager
 def launch_chromium() -> Iterator[Browser]:
+    expect.set_options(timeout=1000 * HANG_S)
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=shutil.which("chromium"), timeout=1000 * HANG_S)
 

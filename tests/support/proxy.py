@@ -5,9 +5,7 @@ from __future__ import annotations
 import base64
 import select
 import socket
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import urlsplit
@@ -26,16 +24,6 @@ class Proxy(ThreadingHTTPServer):
         self.address = f"127.0.0.1:{self.server_port}"
         self.login = ""
         self.requests: list[str] = []
-
-
-@contextmanager
-def serve_proxy() -> Iterator[Proxy]:
-    with Proxy() as proxy:
-        threading.Thread(target=proxy.serve_forever, args=(0.01,), daemon=True).start()
-        try:
-            yield proxy
-        finally:
-            proxy.shutdown()
 
 
 class _Handler(BaseHTTPRequestHandler):

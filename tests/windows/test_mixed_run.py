@@ -271,7 +271,6 @@ def test_windows_worker_survives_kills_and_readers(tmp_path: Path, stages: Seque
             check_secrets_are_private(folder)
             mixed.converge_and_stop()
         processes.kill("reader")
-        reads = processes.read_output("reader").split()
 
     # Nothing has failed quietly.
     events = [event for event in read_events(folder) if event["event"] != Code.GREETING_FAILED]  # It has no address.
@@ -300,13 +299,6 @@ def test_windows_worker_survives_kills_and_readers(tmp_path: Path, stages: Seque
     kept = [update for update in updates if get_blob_path(folder.path / "blobs", update.delta_hash).exists()]
     assert sum(update.delta_bytes for update in kept) <= status["budget_bytes"]
     assert not list(folder.path.rglob(f"*{TEMP_SUFFIX}"))
-
-    print(
-        f"{len(stages)} kills; {len(updates)} updates, {status['num_own_updates']} from Windows, {len(kept)} kept; "
-        f"{reads.count('outlived')} deltas deleted while mapped; {reads.count('status')} calls of status, "
-        f"{reads.count('export')} of export, {len(changes)} of the dashboard; "
-        f"loss from {first.loss_nats:.2f} to {last.loss_nats:.2f} nats per byte"
-    )
 
 
 def check_mapped_deltas_are_deleted(folder: RunFolder, sealer: RunFolder) -> None:

@@ -9,7 +9,3 @@ sync by gossip, through a bucket, or in both ways. Then all faults end, and the 
 - `oracle` restates the rules of docs/design/membership.md, without using `crdt`.
 - `invariants` compares the recorded changes with those rules, and `storage` checks what the nodes keep on disk.
 """
-
-from testbed.simulator.membership.script import HistoryResult, run_random_history
-
-__all__ = ["HistoryResult", "run_random_history"]

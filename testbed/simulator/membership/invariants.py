@@ -18,9 +18,9 @@ from spikemesh.swarm.crdt.moderation import MAX_SAMPLED
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
 from testbed.simulator.fixtures import ADMIN_KEY, describe_pool, peer_id
+from testbed.simulator.history import expect
 from testbed.simulator.membership.oracle import Oracle, View
 from testbed.simulator.membership.world import Switch, World
-from testbed.simulator.scenarios import expect
 
 FRESH_KEY = 40
 

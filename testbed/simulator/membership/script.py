@@ -14,12 +14,11 @@ from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer, Retract
 from spikemesh.swarm.sync.gossip import GossipConfig
 from testbed.simulator.clock import run_in_virtual_time
 from testbed.simulator.fixtures import INVITE, peer_id
-from testbed.simulator.history import InvariantViolation
+from testbed.simulator.history import InvariantViolation, expect
 from testbed.simulator.membership import invariants, storage
 from testbed.simulator.membership.actions import DISHONEST_SEALER, EQUIVOCATOR, Actions
 from testbed.simulator.membership.oracle import View
 from testbed.simulator.membership.world import SMALL_BUDGET_DELTAS, Backend, World
-from testbed.simulator.scenarios import expect
 from testbed.simulator.swarm import Swarm
 
 NUM_STEPS = 20
@@ -38,19 +37,10 @@ class HistoryResult:
 
     Attributes:
         events: How often each action and each notable situation occurred.
-        num_counted: The number of updates in the final model.
-        num_moderated: The number of published updates that the admin's final decisions exclude.
-        num_lost: The number of other published updates that do not count. They were only on a disk that was replaced
-            by a backup, a reset that lost had excluded them, or their seal lost a race after their deltas were deleted.
-        healing_s: Virtual time from the end of all faults until convergence.
         trace: A hash of all messages. Equal seeds give equal traces.
     """
 
     events: Mapping[str, int]
-    num_counted: int
-    num_moderated: int
-    num_lost: int
-    healing_s: float
     trace: str
 
 
@@ -98,9 +88,7 @@ class _RandomHistory:
             await step()
             await self._swarm.clock.sleep(self._rng.choice((0.0, 0.1, 0.5, 2.0)))
 
-        start_s = self._swarm.clock.monotonic_s()
         await self._end_faults()
-        healing_s = self._swarm.clock.monotonic_s() - start_s
         for node in self._world.nodes:
             self._events.update(set(invariants.check_reports(self._oracle, node)))
         await self._remove_forgery()
@@ -109,7 +97,7 @@ class _RandomHistory:
         if self._rng.random() < 0.25:
             await self._deliver_reset_late()
         self._check()
-        return self._summarize(healing_s)
+        return self._summarize()
 
     async def _set_up(self, has_rogue: bool) -> None:
         world = self._world
@@ -254,20 +242,10 @@ class _RandomHistory:
         holders = [(index, member.invite or INVITE) for index, member in self._swarm.members.items()]
         invariants.check_who_may_publish(world, [*holders, (EQUIVOCATOR, INVITE), (DISHONEST_SEALER, INVITE)])
 
-    def _summarize(self, healing_s: float) -> HistoryResult:
+    def _summarize(self) -> HistoryResult:
         nodes = self._world.nodes
         manifest = nodes[0].ledger.manifest
         self._events["full pages"] += bool(manifest.history.pages)
         self._events["pruning"] += any(node.ledger.archive.start > 0 for node in nodes)
         self._events["snapshot"] += any(node.catch_up.started_from_snapshot for node in nodes)
-        view = View.copy(nodes[0].ledger.replica)
-        missing = [record for record in self._swarm.history.acknowledged.values() if record.id not in view.counting]
-        num_lost = sum(invariants.qualifies(self._oracle, record, view) for record in missing)
-        return HistoryResult(
-            events=dict(+self._events),
-            num_counted=len(view.counting),
-            num_moderated=len(missing) - num_lost,
-            num_lost=num_lost,
-            healing_s=healing_s,
-            trace=self._swarm.history.trace,
-        )
+        return HistoryResult(events=dict(+self._events), trace=self._swarm.history.trace)

@@ -8,8 +8,8 @@ from blake3 import blake3
 
 from spikemesh.swarm.codec.decisions import encode_roster
 from spikemesh.swarm.ledger.ledger import Ledger
+from testbed.simulator.history import expect
 from testbed.simulator.membership.oracle import View
-from testbed.simulator.scenarios import expect
 
 
 def check_blobs(ledger: Ledger) -> None:

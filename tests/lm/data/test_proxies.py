@@ -6,7 +6,6 @@ import asyncio
 import os
 import socket
 import ssl
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -23,9 +22,9 @@ from spikemesh.lm.dataset_setup import choose_founder_options
 from spikemesh.run.target import fetch_ticket
 from spikemesh.ui.cli.commands.doctor import network
 from testbed.installer.host import write_certificate
-from testbed.network.dataset_server import COMMIT, REPO, DatasetServer
+from testbed.network.dataset_server import COMMIT, REPO, DatasetServer, serve_in_thread
 from testbed.network.relay import Relay
-from tests.support.proxy import Proxy, serve_proxy
+from tests.support.proxy import Proxy
 
 pytestmark = pytest.mark.long
 
@@ -40,7 +39,7 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
         if name.lower().endswith("_proxy"):
             monkeypatch.delenv(name)
     huggingface_hub.close_session()  # A session remembers its proxies.
-    with serve_proxy() as proxy:
+    with serve_in_thread(Proxy()) as proxy:
         yield proxy
     huggingface_hub.close_session()
 
@@ -75,9 +74,8 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DatasetServ
         monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
         monkeypatch.setenv("HF_ENDPOINT", server.url)
         monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        yield server
-        server.shutdown()
+        with serve_in_thread(server):
+            yield server
 
 
 def read_as_volunteer(listing: Listing = LISTING) -> bytes:

@@ -11,7 +11,7 @@ import pytest
 
 from spikemesh.errors import ModerationError
 from testbed.simulator.history import InvariantViolation
-from testbed.simulator.membership import run_random_history
+from testbed.simulator.membership.script import run_random_history
 from tests.thorough import IS_THOROUGH
 
 SITUATIONS = {

@@ -6,7 +6,7 @@ import pytest
 
 from spikemesh.swarm.sync import peers
 from spikemesh.swarm.sync.gossip import GossipConfig
-from testbed.simulator import NetworkConditions, Swarm, scenarios
+from testbed.simulator import NetworkConditions, Swarm
 from testbed.simulator.fixtures import make_update
 
 PUSH_ONLY = GossipConfig(period_s=1800.0)
@@ -31,7 +31,7 @@ async def test_push_during_an_exchange_is_queued() -> None:
 async def test_push_has_little_overhead() -> None:
     """The control overhead per receiver stays small even when there are many signers."""
     async with Swarm(gossip=PUSH_ONLY, measure_traffic=True) as swarm:
-        await scenarios.start_swarm(swarm, 60)
+        await swarm.start_all(60)
         await swarm.clock.sleep(20 * PUSH_ONLY.period_s)  # Let every node discover many peers.
         swarm.traffic.reset()
         record = await swarm.publish(3)
@@ -60,7 +60,7 @@ async def test_stalled_delta_does_not_block_other_records() -> None:
 async def test_node_can_join_when_all_peer_tables_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "MAX_PEERS", 4)
     async with Swarm() as swarm:
-        await scenarios.start_swarm(swarm, 16)
+        await swarm.start_all(16)
         await swarm.wait_until(
             lambda: all(swarm.node(n).peers.num_reachable() == 4 for n in swarm.online),
             within_s=600,

@@ -14,7 +14,7 @@ from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.transport import PeerAddress
 from testbed.sealing import get_visible
-from testbed.simulator import Links, NetworkConditions, run_in_virtual_time
+from testbed.simulator import Links, NetworkConditions
 from testbed.simulator.disk import MemoryStore
 from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0, make_update
 from testbed.simulator.links import Network, SimulatedTransport
@@ -23,7 +23,7 @@ A = bytes([1]) * 32
 B = bytes([2]) * 32
 
 
-def send_requests(links: Links, num_requests: int, timeout_s: float = 1.0) -> tuple[int, int]:
+async def send_requests(links: Links, num_requests: int, timeout_s: float = 1.0) -> tuple[int, int]:
     """Send `num_requests` requests from A to B. Return how many B received and how many replies A received."""
     arrived: list[bytes] = []
 
@@ -31,48 +31,44 @@ def send_requests(links: Links, num_requests: int, timeout_s: float = 1.0) -> tu
         arrived.append(request)
         return request
 
-    async def scenario() -> int:
-        network = Network(links=links, rng=random.Random(1), observer=lambda *_: None)
-        answered = 0
-        a, b = (SimulatedTransport(network, id=peer) for peer in (A, B))
-        await a.start(handler)
-        await b.start(handler)
-        for number in range(num_requests):
-            with contextlib.suppress(PeerUnreachable):
-                await a.request(PeerAddress(id=B), b"%d" % number, timeout_s=timeout_s, max_reply_bytes=9)
-                answered += 1
-        await asyncio.sleep(10.0)
-        await a.close()
-        await b.close()
-        return answered
-
-    answered = run_in_virtual_time(scenario())
+    network = Network(links=links, rng=random.Random(1), observer=lambda *_: None)
+    answered = 0
+    a, b = (SimulatedTransport(network, id=peer) for peer in (A, B))
+    await a.start(handler)
+    await b.start(handler)
+    for number in range(num_requests):
+        with contextlib.suppress(PeerUnreachable):
+            await a.request(PeerAddress(id=B), b"%d" % number, timeout_s=timeout_s, max_reply_bytes=9)
+            answered += 1
+    await asyncio.sleep(10.0)
+    await a.close()
+    await b.close()
     return len(arrived), answered
 
 
-def test_duplicated_request_arrives_twice() -> None:
-    assert send_requests(Links(NetworkConditions(duplication=1.0)), 50) == (100, 50)
+async def test_duplicated_request_arrives_twice() -> None:
+    assert await send_requests(Links(NetworkConditions(duplication=1.0)), 50) == (100, 50)
 
 
-def test_30_percent_loss_fails_half_of_the_requests() -> None:
-    arrived, answered = send_requests(Links(NetworkConditions(loss=0.3)), 1000)
+async def test_30_percent_loss_fails_half_of_the_requests() -> None:
+    arrived, answered = await send_requests(Links(NetworkConditions(loss=0.3)), 1000)
     assert 650 < arrived < 750 and 440 < answered < 540
 
 
-def test_lost_request_is_retransmitted_until_the_timeout() -> None:
-    arrived, answered = send_requests(Links(NetworkConditions(loss=0.3)), 1000, timeout_s=10.0)
+async def test_lost_request_is_retransmitted_until_the_timeout() -> None:
+    arrived, answered = await send_requests(Links(NetworkConditions(loss=0.3)), 1000, timeout_s=10.0)
     assert arrived > 1000 and 830 < answered < 910  # Each of the three attempts fails half of the time.
 
 
-def test_partition_drops_both_directions_and_mute_drops_one() -> None:
+async def test_partition_drops_both_directions_and_mute_drops_one() -> None:
     links = Links(NetworkConditions())
     links.partition([A], [B])
-    assert send_requests(links, 3) == (0, 0)
+    assert await send_requests(links, 3) == (0, 0)
     links.heal()
     links.muted.add(B)
-    assert send_requests(links, 3) == (3, 0)
+    assert await send_requests(links, 3) == (3, 0)
     links.heal()
-    assert send_requests(links, 3) == (3, 3)
+    assert await send_requests(links, 3) == (3, 3)
 
 
 def test_memory_store_matches_the_disk_store(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from tests.support.budget import TINY_ROUND
 from tests.ui.cli.conftest import default_signals, run, text
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Page
+    from playwright.sync_api import Browser, Page
 
 __all__ = ["default_signals", "lab", "lab_works", "run", "text"]
 
@@ -29,20 +29,24 @@ FAKE_HOST = "host.test"
 
 
 @pytest.fixture
-def page() -> Iterator[Page]:
-    """A page in Chromium. The test fails if the page throws, violates its policy or contacts another machine."""
-    from playwright.sync_api import expect, sync_playwright  # `make test` does not install it.
+def browser() -> Iterator[Browser]:
+    from tests.support.playground import launch_chromium  # `make test` does not install playwright.
 
-    expect.set_options(timeout=1000 * HANG_S)
-    if (chromium := shutil.which("chromium")) is None:
+    if shutil.which("chromium") is None:
         skip_unsupported("has no browser: install the package chromium")
+    with launch_chromium() as browser:
+        yield browser
+
+
+@pytest.fixture
+def page(browser: Browser) -> Iterator[Page]:
+    """A page that must not throw, violate its policy, run injected code or contact another machine."""
     problems: list[str] = []
-    with sync_playwright() as playwright:
-        page = playwright.chromium.launch(executable_path=chromium, timeout=1000 * HANG_S).new_page()
+    with browser.new_page() as page:
         page.set_default_timeout(1000 * HANG_S)
         page.on("pageerror", lambda error: problems.append(str(error.stack)))
         page.on("console", lambda line: problems.append(line.text) if "Security Policy" in line.text else None)
-        local = ("file:", "data:", "http://127.0.0.1:", f"http://{FAKE_HOST}/", f"https://{FAKE_HOST}/")
+        local = ("file:", "data:", "blob:", "http://127.0.0.1:", f"http://{FAKE_HOST}/", f"https://{FAKE_HOST}/")
         page.on("request", lambda request: None if request.url.startswith(local) else problems.append(request.url))
         yield page
         assert page.evaluate("window.hacked") is None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shutil
 import unicodedata
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +10,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Page, expect
 
 from docs.playground import build
@@ -23,25 +21,20 @@ from spikemesh.models.spiking.inference.watch import watch
 from spikemesh.models.spiking.model import ModelConfig, read_model_file, write_model_file
 from spikemesh.models.spiking.model.quantization import WeightFormat
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE
-from testbed.hang import HANG_S
 from testbed.machine import skip_unsupported
 from testbed.runtime.handmade import TOKENIZER, WITH_MERGES, make_reciting_model
 from testbed.runtime.reference import make_random_weights
-from tests.support.playground import (
-    launch_chromium,
-    open_idle_worker,
-    score_in_worker,
-    serve_playground,
-    wait_for_text,
-)
+from tests.support.playground import open_idle_worker, score_in_worker, serve_playground, wait_for_text
+from tests.ui.dashboard.conftest import browser, page
+from tests.ui.dashboard.test_browser import check_accessibility
+
+__all__ = ["browser", "page"]
 
 pytestmark = pytest.mark.long
 
 PROMPT = "Once upon a time"
 HOSTILE = "<img src=x onerror=hacked=1>"
 DOCUMENT = "The cat sat on the mat.\nThe café sat on the cat.\n".encode() * 2
-
-expect.set_options(timeout=1000 * HANG_S)
 
 
 def write_model(path: Path, weight_format: WeightFormat = "int8", **changes: Any) -> Path:
@@ -79,15 +72,6 @@ def choose_file(page: Page, path: Path) -> None:
     expect(page.locator("#status, #error").filter(has_text=path.name).filter(has_not_text="Opening")).to_be_visible()
 
 
-def check_accessibility(page: Page) -> None:
-    for width, scheme in ((360, "dark"), (1280, "light")):
-        page.set_viewport_size({"width": width, "height": 800})
-        page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
-        assert page.evaluate("document.documentElement.scrollWidth") <= width
-        results = Axe().run(page)
-        assert not results.violations_count, results.generate_report()
-
-
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return write_model(tmp_path_factory.mktemp("playground") / "tiny.safetensors")
@@ -99,27 +83,6 @@ def url(model: Path) -> Iterator[str]:
         skip_unsupported("cannot compile WebAssembly: `make docs` says what to install")
     with serve_playground(model) as url:
         yield url
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    if shutil.which("chromium") is None:
-        skip_unsupported("has no browser: install the package chromium")
-    with launch_chromium() as browser:
-        yield browser
-
-
-@pytest.fixture
-def page(browser: Browser) -> Iterator[Page]:
-    """A page that must not throw, violate its policy, or run injected code."""
-    problems: list[str] = []
-    with browser.new_page() as page:
-        page.set_default_timeout(1000 * HANG_S)
-        page.on("pageerror", lambda error: problems.append(str(error.stack)))
-        page.on("console", lambda line: problems.append(line.text) if "Security Policy" in line.text else None)
-        yield page
-        assert page.evaluate("window.hacked") is None
-    assert not problems
 
 
 def test_text_and_figures_equal_the_native_ones(page: Page, url: str, model: Path) -> None:
