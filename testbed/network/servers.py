@@ -27,8 +27,8 @@ class RelayProcess:
         assert self.url, "the relay exited before it was listening"
 
     def kill(self) -> None:
-        self._process.kill()
-        self._process.communicate()
+        with self._process:  # This closes its pipe, and waits for it.
+            self._process.kill()
 
 
 def serve_on_loopback(stack: ExitStack, host: Host, folder: Path) -> str:
