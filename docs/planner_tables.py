@@ -21,7 +21,6 @@ SCENARIO = Scenario(
     num_workers=200,
     mbit=50,
     dataset=estimate_plain_dataset(DATA_GB * 10**9),
-    keep_gb=NodeConfig().keep_gb,
     restore_gb=NodeConfig().restore_gb,
 )
 

@@ -285,17 +285,16 @@ def check_release(data: bytes) -> bool:
 
 def check_safetensors(data: bytes) -> bool:
     """Check that all users of the header parser get the same tensors, and that the safetensors library does too."""
-    copies = try_decode(codec.read_tensor_file, data)
     views = try_decode(codec.view_weights, data)
-    is_valid = copies is not None or views is not None
+    is_valid = views is not None
     stored = try_decode(_read_checkpoint, data) if is_valid or is_sampled(data) else None
     if (metadata := try_decode(codec.read_metadata, data)) is not None:
         assert codec.read_metadata(codec.write_tensors({}, metadata)) == metadata
-    if copies is not None:
-        assert stored == {name: array.tobytes() for name, array in copies.items()}
-    if copies is not None and views is not None:
-        assert copies.keys() == views.keys()
-        assert all(views[name].tobytes() == stored[name] for name in copies if copies[name].dtype != np.float16)
+    if views is not None:
+        assert views.keys() == stored.keys()
+        for name, array in views.items():
+            was_upcast = array.dtype == np.float32 and array.nbytes == 2 * len(stored[name])
+            assert was_upcast or array.tobytes() == stored[name]
     if stored is not None:
         with suppress(safetensors.SafetensorError):  # It is stricter about a JSON key that occurs twice.
             assert stored == {name: bytes(view["data"]) for name, view in safetensors.deserialize(data)}

@@ -18,7 +18,7 @@ from spikemesh.errors import InvalidData
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.models.loading import read_model
 from spikemesh.models.spiking.inference import Runtime
-from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
+from spikemesh.swarm.codec import read_metadata, view_weights, write_tensors
 from spikemesh.utils.files.safetensors_header import WEIGHT_FORMAT_KEY
 from testbed.runtime import programs
 from tests.compatibility.generate import ROOT, score_in_torch
@@ -104,7 +104,7 @@ def test_old_model_is_not_merged_as_an_ordinary_checkpoint(tmp_path: Path) -> No
     metadata = read_metadata(data)
     del metadata[WEIGHT_FORMAT_KEY]  # It now counts as a dense file, which a merge need not convert.
     path = tmp_path / "dense.safetensors"
-    path.write_bytes(write_tensors(read_tensor_file(data), metadata))
+    path.write_bytes(write_tensors(view_weights(data), metadata))
     with pytest.raises(InvalidData, match=r"spikemesh 2\.0"):
         spikemesh.merge([path], out=None)
 

@@ -30,7 +30,7 @@ from spikemesh.models.spiking.model import ModelConfig, ModelWeights, initialize
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
-from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
+from spikemesh.swarm.codec import read_metadata, view_weights, write_tensors
 from spikemesh.swarm.store import Store
 from testbed.runtime.tokenizer import OTHER_TOKENIZER, TOKENIZER, VOCAB_SIZE
 from tests.run.moderated import add_update, make_noise
@@ -41,7 +41,7 @@ WITH_MERGES = {"model.vocab_size": VOCAB_SIZE, "model.merges": TOKENIZER.to_base
 
 def read_initial_weights(folder: RunFolder) -> dict[str, Any]:
     with Store.open(folder.path, create=False) as store:
-        return read_tensor_file(store.blobs.get(folder.read_genesis().init_hash))
+        return view_weights(store.blobs.get(folder.read_genesis().init_hash))
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +64,7 @@ def test_stored_weights_are_those_of_initialize(tmp_path: Path) -> None:
     sample = np.random.default_rng(0).integers(0, 256, (2, 32))
     with Store.open(tmp_path) as store:
         digest = write_weights_blob(store, SpikingFamily(config), iter_initial_tensors(config, sample, seed=3))
-        stored = ModelWeights.from_flat(config, read_tensor_file(store.blobs.get(digest))["theta0"])
+        stored = ModelWeights.from_flat(config, view_weights(store.blobs.get(digest))["theta0"])
         np.testing.assert_equal(stored.tensors, initialize(config, sample, seed=3).to_weights().tensors)
 
 
@@ -288,7 +288,7 @@ def test_generate_accepts_a_single_stop_string(trained: Any) -> None:
 
 def test_init_from_model_with_weights_outside_its_blocks_has_density_1(trained: Any, tmp_path: Path) -> None:
     data = trained.file.read_bytes()
-    tensors = {name: np.ones_like(values) for name, values in read_tensor_file(data).items()}
+    tensors = {name: np.ones_like(values) for name, values in view_weights(data).items()}
     (tmp_path / "merged.safetensors").write_bytes(write_tensors(tensors, read_metadata(data)))
     spikemesh.create(tmp_path / "new", init_from=tmp_path / "merged.safetensors")
     weights = read_model(tmp_path / "new")

@@ -135,7 +135,7 @@ class NodeSession:
 
         `worker` is the part of the node that trains, or None if the node does not train.
         """
-        announcer = Announcer(self.folder.path, self.last_stats, uses_eval_data=self.model.make_evaluator is not None)
+        announcer = Announcer(self.folder.path, self.last_stats)
         try:
             while True:
                 for event in announcer.poll(self.write_status(worker)):

@@ -326,8 +326,6 @@ class Node:
         With `wait_for_others`, also wait until the other members have finished and have the same records as this node.
         A member that has crashed may be restarted, and so is waited for too. The caller must therefore set a timeout.
         """
-        if self.pooler is not None:
-            await self.pooler.close_batch()
         # Peers must see this node's final records before they see that it has finished, or they could leave too early.
         polls = [bucket.sync() for bucket in self.buckets]
         await asyncio.gather(self._exchange_briefly(self._drop_departed(self.find_members())), *polls)

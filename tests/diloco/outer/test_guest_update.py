@@ -17,7 +17,7 @@ from spikemesh.diloco.mirror import Mirror
 from spikemesh.diloco.outer import OuterConfig, OuterOptimizer
 from spikemesh.diloco.outer.step import MAX_GUEST_MOMENTUM, UNSENT_DECAY, Floats, compute_guest_momentum
 from spikemesh.errors import UpdateWithheld
-from spikemesh.swarm.codec import Selection, SignDelta, read_signs, read_tensor_file, write_tensors
+from spikemesh.swarm.codec import Selection, SignDelta, read_signs, view_weights, write_tensors
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, Vector, vector
 from tests.diloco.outer.test_optimizer import SIZE, get_live, make_noise, make_optimizer, move
 
@@ -84,7 +84,7 @@ def test_a_restarted_guest_continues_its_rotation_and_its_head_start() -> None:
         move(optimizer, make_noise(seed))
         send(optimizer, max_bytes=QUARTER_BYTES)
     restarted = make_optimizer()
-    restarted.load_state(read_tensor_file(write_tensors(optimizer.state())))
+    restarted.load_state(view_weights(write_tensors(optimizer.state())))
     assert np.array_equal(send(restarted, max_bytes=QUARTER_BYTES), send(optimizer, max_bytes=QUARTER_BYTES))
     assert write_tensors(restarted.state()) == write_tensors(optimizer.state())
 

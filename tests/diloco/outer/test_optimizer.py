@@ -21,7 +21,7 @@ from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.outer.step import UNSENT_DECAY, compute_momentum
 from spikemesh.diloco.rounds.saved_state import open_state
 from spikemesh.errors import UpdateWithheld
-from spikemesh.swarm.codec import WEIGHT_ONE, iter_tensor_file_parts, read_tensor_file, write_tensors
+from spikemesh.swarm.codec import WEIGHT_ONE, iter_tensor_file_parts, view_weights, write_tensors
 from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, vector
 from spikemesh.utils.files import scratch, write_file_atomic
@@ -158,7 +158,7 @@ def test_scale_check_counts_only_the_current_round(restarts: bool) -> None:
     if restarts:
         state = optimizer.state()
         optimizer = make_optimizer(1 / 64, merged=optimizer.merged)
-        optimizer.load_state(read_tensor_file(write_tensors(state)))
+        optimizer.load_state(view_weights(write_tensors(state)))
     run_round([optimizer], lambda _: 0.01, max_change=0.011)
     with pytest.raises(UpdateWithheld):
         run_round([optimizer], lambda _: 0.02, max_change=0.011)

@@ -76,13 +76,12 @@ def test_more_workers_spend_the_budget_sooner_only_until_saturation() -> None:
     )
 
 
-def test_the_budget_sets_the_duration_and_longer_tokens_need_more_data() -> None:
+def test_the_budget_sets_the_duration_and_the_amount_of_text() -> None:
     options = {"tokens_per_s": 1000, "num_workers": 1, "dataset": estimate_plain_dataset(10**12)}
-    short, long = (plan("1b", {"train.budget_tokens": 10**10}, bytes_per_token=size, **options) for size in (1, 4))
-    assert short.timing.duration_s == long.timing.duration_s == pytest.approx(10**10 / 1000, rel=0.01)
-    assert long.text_bytes == 4 * short.text_bytes == 4 * 10**10
-    assert long.data_traffic_bytes == pytest.approx(4 * short.data_traffic_bytes)
-    assert long.timing.bytes_per_s == pytest.approx(long.text_bytes / long.timing.duration_s, rel=0.001)
+    result = plan("1b", {"train.budget_tokens": 10**10}, **options)
+    assert result.timing.duration_s == pytest.approx(10**10 / 1000, rel=0.01)
+    assert result.text_bytes == 4 * 10**10
+    assert result.timing.bytes_per_s == pytest.approx(result.text_bytes / result.timing.duration_s, rel=0.001)
 
 
 def test_the_dataset_adds_to_the_download_and_the_disk_of_workers_only() -> None:

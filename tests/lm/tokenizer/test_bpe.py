@@ -22,7 +22,7 @@ from spikemesh.models.loading import ARCHITECTURE
 from spikemesh.models.spiking.inference import Runtime
 from spikemesh.models.spiking.model import MODEL_KEY, ModelConfig, read_model_file, write_model_file
 from spikemesh.models.spiking.model.runtime_file import find_runtime_file
-from spikemesh.swarm.codec import decode_genesis, encode_genesis, read_metadata, read_tensor_file, write_tensors
+from spikemesh.swarm.codec import decode_genesis, encode_genesis, read_metadata, view_weights, write_tensors
 from spikemesh.swarm.crdt import Genesis
 from testbed.runtime.tokenizer import TOKENIZER
 from tests.lm.tokenizer.strategies import any_bytes, tokenizers
@@ -120,7 +120,7 @@ def test_hostile_merges_are_refused(merges: str, tmp_path: Path) -> None:
     path = tmp_path / "model"
     write_model_file(path, make_weights(FULL_CONFIG))
     data = path.read_bytes()
-    path.write_bytes(write_tensors(read_tensor_file(data), read_metadata(data) | {MODEL_KEY: json.dumps(values)}))
+    path.write_bytes(write_tensors(view_weights(data), read_metadata(data) | {MODEL_KEY: json.dumps(values)}))
     with pytest.raises(InvalidData, match=r"usable model.*merge") as caught:
         read_model_file(path)
     assert len(str(caught.value)) < 1000

@@ -22,7 +22,7 @@ async def test_only_own_retracted_updates_are_listed(cluster: Cluster) -> None:
     await node.admin.apply(Rollback(last))
     stats = collect_statistics(node)
     assert stats.retracted_updates == (own.hex(),)
-    assert (stats.role, stats.reset_number, stats.num_records, stats.num_updates) == ("sealer", 2, 4, 1)
+    assert (stats.role, stats.num_records, stats.num_updates) == ("sealer", 4, 1)
 
 
 async def test_peer_statistics_show_reachability_and_lag(cluster: Cluster) -> None:

@@ -28,7 +28,7 @@ from spikemesh.swarm.codec import (
     encode_message,
     encode_ticket,
     read_metadata,
-    read_tensor_file,
+    view_weights,
     write_tensors,
 )
 from spikemesh.swarm.codec.canonical import encode
@@ -92,7 +92,7 @@ def reencode_ticket(data: bytes) -> bytes:
 
 
 def reencode_tensor_file(data: bytes) -> bytes:
-    write_tensors(read_tensor_file(data), read_metadata(data))
+    write_tensors(view_weights(data), read_metadata(data))
     return data  # Files from other safetensors writers are accepted too.
 
 

@@ -11,7 +11,7 @@ import pytest
 from safetensors import numpy as safetensors_numpy
 
 from spikemesh.errors import InvalidData
-from spikemesh.swarm.codec import check_tensors, open_vectors, read_metadata, read_tensor_file, write_tensors
+from spikemesh.swarm.codec import check_tensors, open_vectors, read_metadata, view_weights, write_tensors
 from spikemesh.swarm.codec.tensors import DTYPES
 
 Tensors = dict[str, npt.NDArray[Any]]
@@ -28,12 +28,13 @@ def make_tensors() -> Tensors:
 
 def test_round_trip() -> None:
     tensors = make_tensors()
-    result = read_tensor_file(write_tensors(tensors))
+    result = view_weights(write_tensors(tensors))
     assert result.keys() == tensors.keys()
     for name, array in tensors.items():
-        assert result[name].dtype == array.dtype and result[name].shape == array.shape
+        assert (
+            result[name].dtype == (np.float32 if name == "F16" else array.dtype) and result[name].shape == array.shape
+        )
         assert np.array_equal(result[name], array)
-        assert result[name].flags.writeable
 
 
 def test_bytes_are_independent_of_order_and_memory_layout() -> None:
@@ -47,7 +48,7 @@ def test_bytes_are_independent_of_order_and_memory_layout() -> None:
 def test_compatible_with_safetensors_library() -> None:
     tensors = make_tensors()
     data = write_tensors(tensors)
-    for result in (safetensors_numpy.load(data), read_tensor_file(safetensors_numpy.save(tensors))):
+    for result in (safetensors_numpy.load(data), view_weights(safetensors_numpy.save(tensors))):
         assert result.keys() == tensors.keys()
         assert all(np.array_equal(array, tensors[name]) for name, array in result.items())
 
@@ -56,7 +57,7 @@ def test_metadata_is_written_in_order() -> None:
     data = write_tensors({"a": np.zeros(2, np.float32)}, metadata={"z": "1", "digest": "ab"})
     header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
     assert list(header["__metadata__"].items()) == [("digest", "ab"), ("z", "1")]
-    assert read_tensor_file(data)["a"].tolist() == [0, 0]
+    assert view_weights(data)["a"].tolist() == [0, 0]
     assert read_metadata(data) == {"digest": "ab", "z": "1"}
 
 
@@ -157,7 +158,7 @@ def make_entry(dtype: str, shape: list[int], start: int, end: int) -> dict[str, 
         make_file({"a": make_entry("F32", [1 << 62, 4, 0], 0, 0)}),
         make_file({"a": make_entry("F32", [1] * 70, 0, 4)}, bytes(4)),
         make_file({"a": make_entry("F33", [1], 0, 4)}, bytes(4)),
-        make_file({"a": make_entry("BF16", [2], 0, 4)}, bytes(4)),
+        make_file({"a": make_entry("C64", [1], 0, 8)}, bytes(8)),
         make_file({"a": make_entry("BOOL", [2], 0, 2)}, b"\x01\x02"),
         make_file({"a": {"dtype": "F32", "shape": [1]}}, bytes(4)),
         make_file({"__metadata__": {"a": 1}}),
@@ -165,4 +166,4 @@ def make_entry(dtype: str, shape: list[int], start: int, end: int) -> dict[str, 
 )
 def test_malformed_file_is_rejected(data: bytes) -> None:
     with pytest.raises(InvalidData):
-        read_tensor_file(data)
+        view_weights(data)

@@ -11,7 +11,7 @@ import torch
 import spikemesh
 from spikemesh.models.loading import load_model_file
 from spikemesh.models.spiking.model import build_model_metadata, read_model_file
-from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
+from spikemesh.swarm.codec import read_metadata, view_weights, write_tensors
 from tests.support.dense_model import DenseModel
 from tests.ui.cli.conftest import Run
 from tests.ui.cli.test_model_files import CONFIG, parents
@@ -30,7 +30,7 @@ def test_dense_export_round_trips(run: Run, parents: list[Path], tmp_path: Path)
     dense = tmp_path / "dense.safetensors"
     compact = tmp_path / "compact.safetensors"
     assert run("export", parents[0], "-o", dense, "--dense")[0] == 0
-    tensors = read_tensor_file(dense.read_bytes())
+    tensors = view_weights(bytearray(dense.read_bytes()))
     assert {name: values.shape for name, values in tensors.items()} == CONFIG.layout.tensor_shapes
     tokens = torch.tensor([[*b"def area(width, height):"]])
     logits = DenseModel(CONFIG, tensors)(tokens)

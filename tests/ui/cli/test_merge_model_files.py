@@ -19,7 +19,7 @@ from spikemesh.models.spiking.inference import Runtime, Session
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, read_model_file, write_model_file
 from spikemesh.models.spiking.model.runtime_file import find_runtime_file
 from spikemesh.models.spiking.model.runtime_index import INDEX_NAME
-from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
+from spikemesh.swarm.codec import read_metadata, view_weights, write_tensors
 from spikemesh.utils.files.safetensors_header import WEIGHT_FORMAT_KEY
 from testbed.runtime.tokenizer import OTHER_TOKENIZER
 from tests.models.spiking.model.conftest import FULL_CONFIG
@@ -53,7 +53,7 @@ def merge(name: str, *inputs: Path, **options: Any) -> Path:
 
 
 def read_bits(path: Path) -> dict[str, bytes]:
-    return {name: values.tobytes() for name, values in read_tensor_file(path.read_bytes()).items()}
+    return {name: values.tobytes() for name, values in view_weights(path.read_bytes()).items()}
 
 
 def test_equal_blocks_give_a_compact_file_that_starts_a_run(run: Run) -> None:
@@ -70,7 +70,7 @@ def test_equal_blocks_give_a_compact_file_that_starts_a_run(run: Run) -> None:
 def test_c_reads_a_merge_directly_whatever_the_indices_of_its_inputs() -> None:
     inputs = [save(0), save(1, weight_format="int4"), save(2)]
     data = inputs[2].read_bytes()
-    inputs[2].write_bytes(write_tensors(read_tensor_file(data) | {INDEX_NAME: np.arange(3)}, read_metadata(data)))
+    inputs[2].write_bytes(write_tensors(view_weights(data) | {INDEX_NAME: np.arange(3)}, read_metadata(data)))
     for options in ({}, {"base": save(3), "method": "sum"}):
         merged = merge(f"merged-{len(options)}", *inputs, **options)
         weights = read_model_file(merged)
@@ -136,7 +136,7 @@ def test_tiles_need_not_end_at_rows() -> None:
 def test_merge_of_different_shuffles_loads_with_density_1(run: Run) -> None:
     inputs = save(0), save(1, CONFIG.replace(shuffle_seed=1))
     merged = merge("merged", *inputs)
-    dense = read_tensor_file(merged.read_bytes())
+    dense = view_weights(merged.read_bytes())
     for name in CONFIG.layout.matrices.keys() - {"head.w_out.weight"}:
         first, second = (read_model_file(path).to_dense()[name] != 0 for path in inputs)
         assert (first != second).any() and np.array_equal(dense[name] != 0, first | second)

@@ -34,7 +34,6 @@ def make_statistics(digest: str = EQUAL, *, progress: float = 0.5, loss: float |
         num_peers=3,
         num_diverged=0,
         num_rejected=0,
-        num_deltas_fetched=36,
         sent_bytes=3_456_789,
         received_bytes=987_654_321,
         stored_bytes=1,

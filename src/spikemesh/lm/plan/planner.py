@@ -79,7 +79,6 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         mbit: The speed of the slower direction of each worker's connection, in Mbit/s.
         dataset: The sizes of the run's dataset. None leaves its traffic and its cache out of the plan.
         tokens_per_s: Each worker's measured training speed. None uses a rule of thumb.
-        bytes_per_token: The mean size of a token in the text. None assumes English prose.
         keep_gb: Each node's disk budget for updates.
         restore_gb: Each node's disk budget for restore points, which are copies of older models.
         is_public: Whether the workers are guests, whose updates the sealers pool.
@@ -91,7 +90,6 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     mbit: float
     dataset: DatasetEstimate | None = None
     tokens_per_s: float | None = None
-    bytes_per_token: float | None = None
     keep_gb: float = NodeConfig().keep_gb
     restore_gb: float = 0.0
     is_public: bool = False
@@ -211,7 +209,7 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     config = preset.train
     num_workers = scenario.num_workers
     keep_gb = scenario.keep_gb
-    token_size = _find_token_size(preset, scenario)
+    token_size = _find_token_size(preset)
     text_bytes = round(config.budget_tokens * token_size.value)
 
     speed = _find_speed(preset, scenario)
@@ -302,10 +300,8 @@ def _plan_guest_round(preset: Preset, sealers: SealerPlan, *, num_guests: int, t
     return _Round(num_tokens, pool, num_pools, num_pools, round_s, is_capped=num_tokens < possible_tokens)
 
 
-def _find_token_size(preset: Preset, scenario: Scenario) -> Input:
-    """Return the user's bytes per token, or else interpolate those of prose for the preset's vocabulary."""
-    if scenario.bytes_per_token is not None:
-        return Input("token size", scenario.bytes_per_token, "bytes", "measured", "as given")
+def _find_token_size(preset: Preset) -> Input:
+    """Interpolate the bytes per token of prose for the preset's vocabulary."""
     vocab_size = preset.family.vocab_size
     bytes_per_token = estimate_bytes_per_token(vocab_size)
     return Input("token size", bytes_per_token, "bytes", "assumed", f"for English prose and {vocab_size:,} tokens")

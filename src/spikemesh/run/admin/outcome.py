@@ -49,7 +49,6 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         has_reset: Whether the decision has a history reset, which replaces the manifest of every node.
         is_rollback: Whether that reset is a rollback or a return to a restore point.
         num_decisions: The number of decisions that the admin has signed, as far as this node knows.
-        reset_number: The number of the reset that the run continues from.
         num_reached: The number of reachable peers and buckets.
         num_other_sealers: The number of sealers afterward, without this node.
         num_reached_sealers: How many of those responded.
@@ -95,7 +94,6 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     has_reset: bool = False
     is_rollback: bool = False
     num_decisions: int
-    reset_number: int
     num_reached: int = 0
     num_other_sealers: int = 0
     num_reached_sealers: int = 0
@@ -203,7 +201,6 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         has_reset=after.manifest.body.reset != before.manifest.body.reset,
         is_rollback=after.manifest.body.rollback_id != before.manifest.body.rollback_id,
         num_decisions=len(new.decisions) - 1,  # Nobody signed the first decision, which names the founder.
-        reset_number=after.manifest.body.reset.number,
         newest_update_s=_find_newest_time_s(before),
         num_updates=after.num_trained_updates,
         removed_updates=tuple(record.id.hex() for record in removed),

@@ -44,13 +44,11 @@ class Announcer:
 
     Args:
         last: The node's statistics from when it last stopped, if it has run before.
-        uses_eval_data: Whether the node would screen guests' updates on its dataset if it became a sealer.
     """
 
-    def __init__(self, folder: Path, last: NodeStatistics | None = None, *, uses_eval_data: bool = False) -> None:
+    def __init__(self, folder: Path, last: NodeStatistics | None = None) -> None:
         self._folder = folder
         self._role = None if last is None else last.role
-        self._uses_eval_data = uses_eval_data
         self._topics: set[tuple[object, ...]] = set()  # Identifies the conditions that held at the last poll.
         self._was_paused = False
         self._retracted: tuple[str, ...] = ()
@@ -149,7 +147,7 @@ class Announcer:
         if self._role == "sealer" and stats.role != "sealer":
             yield Notice.warning(Code.SEALER_ROLE_LOST, "this node is no longer a sealer")
         elif self._role not in (None, "sealer") and stats.role == "sealer":
-            needs_text = stats.pooling is not None and self._uses_eval_data
+            needs_text = stats.pooling is not None
             hint = "If its dataset differs from the run's, give it text to screen guests' updates on (--eval-data)."
             yield Notice.warning(
                 Code.SEALER_ROLE_GAINED,

@@ -315,7 +315,6 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """Number of peers that have the same records as this node but a different accumulator."""
     num_rejected: int
     """Number of invalid records and deltas that this node received."""
-    num_deltas_fetched: int
     sent_bytes: int
     received_bytes: int
     stored_bytes: int
@@ -329,8 +328,6 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The name of this node's invite, if the node has the decision that created it."""
     num_decisions: int = 0
     """The number of decisions that the admin has signed."""
-    reset_number: int = 0
-    """The number of the reset that this node's manifest extends."""
     num_sealed: int = 0
     """The length of the history."""
     sealers: tuple[str, ...] = ()

@@ -75,7 +75,6 @@ from spikemesh.swarm.codec.tensors import (
     iter_tensor_file_parts,
     open_vectors,
     read_metadata,
-    read_tensor_file,
     view_weights,
     write_tensors,
 )

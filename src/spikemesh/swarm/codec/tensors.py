@@ -1,8 +1,7 @@
 """Read and write NumPy arrays in the safetensors format, for initial weights, model files and optimizer state.
 
 Writing is deterministic, so equal arrays give files with equal hashes. It is also streamed, so a tensor need not fit in
-memory. There are three readers: `read_tensor_file` copies the arrays, `view_weights` returns views of the file's bytes,
-and `open_vectors` reads slices on demand.
+memory. `view_weights` returns views of a file's bytes, and `open_vectors` reads slices on demand.
 """
 
 from __future__ import annotations
@@ -123,16 +122,6 @@ def are_finite(tensors: Tensors) -> bool:
 def iter_tensor_tiles(array: Array | LazyTensor) -> Iterable[Array]:
     """Return the values of a tensor as consecutive pieces."""
     return array.iter_tiles() if isinstance(array, LazyTensor) else (array,)
-
-
-def read_tensor_file(data: bytes) -> dict[str, Array]:
-    """Copy the tensors of an untrusted safetensors file into writable arrays.
-
-    Raises:
-        InvalidData: If the file is malformed or has an unsupported dtype.
-    """
-    tensors = _parse_header(data, DTYPES).tensors
-    return {name: _view_tensor(data, name, tensor, DTYPES[tensor.dtype]).copy() for name, tensor in tensors.items()}
 
 
 def view_weights(data: bytes | memoryview, *, allow_complex: bool = False) -> dict[str, Array]:

@@ -6,6 +6,10 @@ blocks, and `merkle` combines the hashes of those blocks into one hash. `vector`
 This package imports nothing else from spikemesh.
 """
 
+# Other packages import the following names from here.
+# ruff: noqa: F401
+# mypy: implicit-reexport
+
 from spikemesh.utils.coordinates.chunks import CHUNK_COORDINATES, compute_chunk_sizes, count_chunks, find_chunk_bounds
 from spikemesh.utils.coordinates.merkle import compute_merkle_root
 from spikemesh.utils.coordinates.table import (
@@ -18,7 +22,6 @@ from spikemesh.utils.coordinates.table import (
     iter_spans,
 )
 from spikemesh.utils.coordinates.vector import (
-    TILE_COORDINATES,
     LrMultiplier,
     Vector,
     divide_by_lr,
@@ -26,25 +29,3 @@ from spikemesh.utils.coordinates.vector import (
     iter_tiles,
     multiply_by_lr,
 )
-
-__all__ = [
-    "BUFFER_PREFIX",
-    "CHUNK_COORDINATES",
-    "INITIAL_WEIGHTS_KEY",
-    "MASK_PREFIX",
-    "TILE_COORDINATES",
-    "BufferSpec",
-    "LrMultiplier",
-    "TensorSpec",
-    "Vector",
-    "compute_chunk_sizes",
-    "compute_merkle_root",
-    "count_chunks",
-    "divide_by_lr",
-    "find_chunk_bounds",
-    "get_initial_shapes",
-    "is_finite",
-    "iter_spans",
-    "iter_tiles",
-    "multiply_by_lr",
-]

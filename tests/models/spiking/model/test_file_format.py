@@ -26,7 +26,7 @@ from spikemesh.models.spiking.model import (
 )
 from spikemesh.models.spiking.model import weights as weights_module
 from spikemesh.models.spiking.model.runtime_index import INDEX_NAME
-from spikemesh.swarm.codec import read_metadata, read_tensor_file, view_weights, write_tensors
+from spikemesh.swarm.codec import read_metadata, view_weights, write_tensors
 from spikemesh.utils.files import capacity
 from spikemesh.utils.files.safetensors_header import HEADER_LENGTH, WEIGHT_FORMAT_KEY
 from testbed.machine import count_open_files
@@ -179,7 +179,7 @@ def test_damaged_files_are_rejected_before_any_shuffle_is_sampled(
     data = path.read_bytes()
     monkeypatch.setattr("spikemesh.models.spiking.layers.connectivity.hashlib", None)
     for damage in DAMAGE:
-        tensors = read_tensor_file(data)
+        tensors = view_weights(bytearray(data))
         metadata = read_metadata(data)
         damage(tensors, metadata)
         path.write_bytes(write_tensors(tensors, metadata))

@@ -22,7 +22,7 @@ from spikemesh.models.spiking.model import (
 from spikemesh.models.spiking.model.quantization import WeightFormat
 from spikemesh.models.spiking.model.runtime_file import find_runtime_file
 from spikemesh.models.spiking.model.runtime_index import INDEX_NAME
-from spikemesh.swarm.codec import read_metadata, read_tensor_file, write_tensors
+from spikemesh.swarm.codec import read_metadata, view_weights, write_tensors
 from tests.models.spiking.model.conftest import FULL_CONFIG
 from tests.models.spiking.model.test_file_format import make_weights, pack_file
 
@@ -45,9 +45,9 @@ def assert_runs(path: Path, expected: ModelWeights, *, in_place: bool) -> None:
 
 def test_changed_or_missing_index_is_not_used(path: Path) -> None:
     data = path.read_bytes()
-    num_words = 2 * len(read_tensor_file(data)[INDEX_NAME])
+    num_words = 2 * len(view_weights(data)[INDEX_NAME])
     for position in (*range(30), *range(30, num_words, 29), num_words - 1):
-        tensors = read_tensor_file(data)
+        tensors = view_weights(bytearray(data))
         tensors[INDEX_NAME].view(np.uint32)[position] ^= 4
         path.write_bytes(write_tensors(tensors, read_metadata(data)))
         assert_runs(path, WEIGHTS, in_place=False)
@@ -59,7 +59,7 @@ def test_changed_or_missing_index_is_not_used(path: Path) -> None:
 def test_json_config_overrides_the_index(path: Path) -> None:
     data = path.read_bytes()
     config = FULL_CONFIG.replace(max_event=3)
-    path.write_bytes(write_tensors(read_tensor_file(data), read_metadata(data) | build_model_metadata(config)))
+    path.write_bytes(write_tensors(view_weights(data), read_metadata(data) | build_model_metadata(config)))
     assert_runs(path, ModelWeights(config, WEIGHTS.tensors), in_place=False)
 
 
@@ -87,7 +87,7 @@ def split_file(path: Path) -> tuple[Any, bytes]:
 
 def test_file_saved_by_another_library_runs(path: Path) -> None:
     data = path.read_bytes()
-    save_file(read_tensor_file(data), path, read_metadata(data))
+    save_file(view_weights(data), path, read_metadata(data))
     logits = Runtime(read_model_file(path)).new_session().feed(TOKENS)
     assert np.array_equal(logits, Runtime(WEIGHTS).new_session().feed(TOKENS))
 

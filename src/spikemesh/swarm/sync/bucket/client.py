@@ -58,10 +58,6 @@ class ObjectUnusable(TransportError):
         self.reason = reason
 
 
-def _is_hash(name: str) -> bool:
-    return _HASH.fullmatch(name) is not None
-
-
 def describe_damaged_object(url: str, reason: str) -> Notice:
     """Return the event for an unusable object in a bucket, which this node cannot repair."""
     hint = "Ask a member that is up to date to start its node, which repairs the bucket."
@@ -107,7 +103,7 @@ class BucketClient:
 
     async def list_hashes(self, folder: str) -> dict[bytes, int]:
         """Return the size of each object in `folder` whose name is a hash, by that hash."""
-        return {bytes.fromhex(name): size async for name, size in self.iter_folder(folder) if _is_hash(name)}
+        return {bytes.fromhex(name): size async for name, size in self.iter_folder(folder) if _HASH.fullmatch(name)}
 
     async def get(self, name: str, max_bytes: int) -> bytes | None:
         """Return an object, or None if it is missing. Raise `InvalidData` if it is larger than `max_bytes`."""
