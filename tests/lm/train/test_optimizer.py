@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import safetensors.numpy
 import torch
 
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
@@ -21,7 +22,7 @@ from spikemesh.lm.train.modules import seeded
 from spikemesh.lm.train.muon import orthogonalize
 from spikemesh.lm.train.optimizer import INDEX_KEY, InnerOptimizer, make_default_optimizers
 from spikemesh.models.spiking.model import SpikingLM
-from spikemesh.swarm.codec import view_weights, write_tensors
+from spikemesh.swarm.codec import write_tensors
 from tests.lm.train.gru import GruFamily
 from tests.lm.train.reference import on_device
 from tests.lm.train.test_self_check import train_round
@@ -58,7 +59,7 @@ class Learner:
         return self.weights[:]
 
     def save(self) -> dict[str, np.ndarray]:
-        return view_weights(bytearray(write_tensors(self.optimizer.state())))
+        return safetensors.numpy.load(write_tensors(self.optimizer.state()))
 
 
 class SlicesOnly:

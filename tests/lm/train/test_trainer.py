@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+import safetensors.numpy
 import torch
 
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
@@ -16,7 +17,7 @@ from spikemesh.errors import InsufficientMemory, InvalidData
 from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
-from spikemesh.swarm.codec import view_weights, write_tensors
+from spikemesh.swarm.codec import write_tensors
 from testbed.deltas import decode_delta
 from tests.lm.train.gru import GruFamily
 
@@ -36,7 +37,7 @@ def get_live_weights(trainer: Trainer) -> np.ndarray:
 
 def round_trip_state(trainer: Trainer) -> dict[str, np.ndarray]:
     """Return the trainer's state after writing it to a file and reading it back."""
-    return view_weights(bytearray(write_tensors(trainer.learner.state())))
+    return safetensors.numpy.load(write_tensors(trainer.learner.state()))
 
 
 def finish_round(trainer: Trainer, num_workers: int) -> RoundResult:

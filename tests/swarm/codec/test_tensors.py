@@ -31,9 +31,7 @@ def test_round_trip() -> None:
     result = view_weights(write_tensors(tensors))
     assert result.keys() == tensors.keys()
     for name, array in tensors.items():
-        assert (
-            result[name].dtype == (np.float32 if name == "F16" else array.dtype) and result[name].shape == array.shape
-        )
+        assert result[name].dtype == (np.float32 if name == "F16" else array.dtype)
         assert np.array_equal(result[name], array)
 
 
