@@ -79,8 +79,8 @@ class Rehearsal:
         self._leave()
         self._take_data_away()
         self._sleep()
-        self._name_sealer()
         self._change_rate()
+        self._name_sealer()
         self._partition()
         self._finish()
         self._export()
@@ -141,7 +141,7 @@ class Rehearsal:
 
     def _name_sealer(self) -> None:
         world = self._world
-        self._wait_for_share(0.45)
+        self._wait_for_share(0.6)
         ticket = world.organizer.run("spikemesh admin invite runs/open alice").strip()
         world.alice.start_node(f"spikemesh join {ticket} --no-train --link 100/20 --allow-private-addresses")
         world.wait_for(world.alice, "has joined", lambda stats: stats.num_peers)
@@ -152,7 +152,7 @@ class Rehearsal:
 
     def _change_rate(self) -> None:
         world = self._world
-        self._wait_for_share(0.55)
+        self._wait_for_share(0.5)
         num_changes = len(world.organizer.read_statistics().changes)
         rate = RATE_FACTOR * load_preset(self._plan.preset).train.learning_rate
         world.organizer.run(f"spikemesh admin steer runs/open --lr {rate:.3g}")
@@ -217,7 +217,7 @@ class Rehearsal:
     def _partition(self) -> None:
         """Split the sealers until the guests on each side have trained for some rounds."""
         world = self._world
-        self._wait_for_share(0.6)
+        self._wait_for_share(0.7)
         world.split(world.alice, world.steady, world.slow)
         world.log("the network is split")
         self._wait_for_credit("both sides have trained", [world.commuter, world.steady], PARTITION_ROUNDS)
