@@ -33,7 +33,7 @@ def launch(name: str, grid: tuple[int, ...], *, num_warps: int = 4, **arguments:
 
 
 def run_kernel(name: str, grid: tuple[int, ...], arguments: Mapping[str, object], num_warps: int) -> None:
-    """Call Triton. This is a function of its own so that the benchmarks can replace it, to count the launches."""
+    """Call Triton. This is a function of its own so that tests and the memory counter can replace it."""
     module, _, function = name.partition(".")
     kernel = getattr(import_module(f"{__package__}.kernels.{module}"), function)
     kernel[grid](**arguments, num_warps=num_warps)
