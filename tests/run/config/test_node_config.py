@@ -161,7 +161,7 @@ def test_invalid_option_can_be_reset(tmp_path: Path, run: Run, line: str) -> Non
 def test_config_command_sets_options_and_repairs_the_file(tmp_path: Path, run: Run) -> None:  # noqa: F811
     folder = create_fake_run(tmp_path)
     (tmp_path / "config.toml").write_text("keep-gb = lots")
-    values = ["keep-gb=0.5", "name=007", "pause-on-battery=false", f"seed={2**64 - 1}", "tensorboard=logs"]
+    values = ["keep-gb=0.5", "name=007", "pause_on_battery=false", f"seed={2**64 - 1}", "tensorboard=logs"]
     assert run("config", tmp_path, *(f"--set={value}" for value in values))[0] == 0
     logs = str(Path("logs").absolute())
     expected = NodeConfig(keep_gb=0.5, name="007", pause_on_battery=False, seed=2**64 - 1, tensorboard=logs)

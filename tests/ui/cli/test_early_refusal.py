@@ -92,6 +92,8 @@ COMMANDS = {
     "dashboard run --report missing/report.html": "missing does not exist",
     "generate run --watch -o old.svg": "already exists",
     "dashboard run --report old.html": "already exists",
+    "join run --keep-gb 1": "--set keep-gb=VALUE",
+    "config run --set keepgb=1": "Did you mean keep-gb?",
     "generate --watch -o x.pdf": "ends in .svg or .png",
     "dashboard run --no-sample": "applies only with --report",
     "dashboard run --report a.html --bind 127.0.0.1:0": "cannot be combined with --report",

@@ -6,6 +6,7 @@ common ones. A value stays in effect until it is changed or reset. Default value
 
 from __future__ import annotations
 
+import difflib
 import os
 import re
 import tomllib
@@ -227,6 +228,11 @@ def _validate_options(options: Mapping[str, object]) -> dict[str, Any]:
     return dict(options)
 
 
+def is_option(name: str) -> bool:
+    """Return whether `config.toml` has an option of this name."""
+    return name in _FIELDS
+
+
 def parse_options(assignments: Iterable[str]) -> dict[str, Any]:
     """Convert texts such as `keep-gb=1` to valid options for `with_options`. Paths become absolute.
 
@@ -236,8 +242,12 @@ def parse_options(assignments: Iterable[str]) -> dict[str, Any]:
     options: dict[str, Any] = {}
     for assignment in assignments:
         name, _, text = assignment.partition("=")
-        if name not in _FIELDS or not text:
-            raise ValueError(f"expected NAME=VALUE, where NAME is one of {', '.join(_FIELDS)}")
+        name = name.replace("_", "-")  # The `--set` of a preset has underscores.
+        if name not in _FIELDS:
+            guess = "".join(f" Did you mean {match}?" for match in difflib.get_close_matches(name, _FIELDS, n=1))
+            raise ValueError(f"expected NAME=VALUE, with a name that `spikemesh config --help` lists.{guess}")
+        if not text:
+            raise ValueError(f"expected {name}=VALUE")
         if name in ("data", "eval-data"):
             options[name] = encode_dataset(text)
         elif name == "tensorboard":

@@ -205,6 +205,8 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
         hint = "Check your network. If the peers have new addresses, join again with a fresh ticket."
         if stats.role == "guest":  # A guest cannot train on its own.
             hint = "The organizer's computer may be asleep, or your network may be down. This node keeps trying."
+        elif stats.is_public and stats.sealers == (stats.id,):
+            hint = "That is normal while no volunteer is online. Otherwise, check your network."
         else:
             text += ", so updates will be exchanged later"
             hint += (

@@ -85,6 +85,8 @@ class Subcommand(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         if ctx.resilient_parsing:  # A shell is completing an unfinished line.
             return [*super().parse_args(ctx, args)]
+        if self.name in ("join", "config"):
+            self._refuse_settings_as_flags(ctx, args)
         paths = self._find_paths(ctx, args)
         expanded = [word for text in args for word in expand_argument(text, is_path=text in paths)]
         remaining: list[str] = super().parse_args(ctx, expanded)
@@ -97,6 +99,17 @@ class Subcommand(TyperCommand):
                 if problem:
                     raise typer.BadParameter(problem, ctx=ctx, param=parameter)
         return remaining
+
+    def _refuse_settings_as_flags(self, ctx: Any, args: list[str]) -> None:
+        """Point to `--set` if a node's option has no flag here. Click would suggest an unrelated one."""
+        from spikemesh.run.config.node_config import is_option  # It is slow to import, and `status` does without.
+
+        flags = {flag for parameter in self.params for flag in parameter.opts}
+        for word in args:
+            flag, _, _ = word.partition("=")
+            name = flag.removeprefix("--")
+            if flag.startswith("--") and flag not in flags and is_option(name):
+                ctx.fail(f"{flag} is not a flag of this command. Use --set {name}=VALUE.")
 
     def _find_paths(self, ctx: Any, args: list[str]) -> dict[object, Any]:
         """Return the paths among `args` as they were typed, each with its parameter."""
