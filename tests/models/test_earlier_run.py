@@ -88,7 +88,7 @@ def test_a_public_run_keeps_its_name_credit_and_settings_over_generations(
     old.ban(contribute(old.path, 2, "mallory"))
     old.steer(lr=0.003, round_s=30, round_steps=3, tokens=1)
     site = SiteConfig(about=About(organizer="The Story Club", license="MIT"), has_sample=False)
-    write_site_config(old.path, replace(site, path=str(tmp_path / "old-site")))
+    write_site_config(old.path, site)
     assert run("init", tmp_path / "second", "--from", old.path)[0] == 0
     page = (tmp_path / "second-site" / "index.html").read_text("utf-8")
     assert "The Story Club" in page and ada[:16] in page and "mallory" not in page

@@ -58,8 +58,7 @@ class Restart(NamedTuple):
 class Recovery:
     """Decides which errors a running node outlasts by starting again."""
 
-    def __init__(self, folder: RunFolder) -> None:
-        self._folder = folder
+    def __init__(self) -> None:
         self._last_repair_s = -math.inf
 
     def plan_restart(self, failure: Exception, now_s: float) -> Restart | None:
@@ -73,8 +72,6 @@ class Recovery:
         if not isinstance(error, StoreError) or isinstance(error, StoreFull):
             return None
         if now_s < self._last_repair_s + MIN_REPAIR_PERIOD_S:
-            return None
-        if not self._folder.has_genesis:  # A user who deletes the whole folder does not want it back.
             return None
         self._last_repair_s = now_s
         text = f"restarting to repair the node's folder, after this error: {error.problem}"

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from spikemesh.errors import DuplicateKey, missing_packages, require_extras
+from spikemesh.errors import DuplicateKey, StoreError, missing_packages, require_extras
 from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.mailbox import serve_commands
 from spikemesh.run.bootstrap import Contact, make_contact
@@ -232,6 +232,10 @@ async def _run_with_ticket(
             try:
                 await until(tasks)
             except ExceptionGroup as errors:
+                # A user who deletes the whole folder does not want it back, whichever file has failed first.
+                if not plan.folder.has_genesis:
+                    problem = f"the node's folder {plan.folder.path} was moved or deleted while the node was running"
+                    raise StoreError(problem, hint="Start the node in its new place, or join again.") from errors
                 now_s = session.node.clock.monotonic_s()
                 restart = None if recovery is None else recovery.plan_restart(errors, now_s)
                 if restart is None:

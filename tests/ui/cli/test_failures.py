@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import io
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -176,13 +175,10 @@ def test_worker_outlasts_failed_training_and_a_lost_subfolder(tmp_path: Path, te
         assert process.wait(HANG_S) == 7
 
 
-def test_node_exits_if_a_restart_cannot_help(tmp_path: Path) -> None:
-    folder = RunFolder(create_fake_run(tmp_path / "node").path)
-    recovery = Recovery(folder)
+def test_node_exits_if_a_restart_cannot_help() -> None:
+    recovery = Recovery()
     assert recovery.plan_restart(StoreFull(), 0) is None
     assert recovery.plan_restart(RuntimeError("CUDA error"), 0) is None
     assert recovery.plan_restart(StoreCorrupt(), 0) is not None
     assert recovery.plan_restart(StoreCorrupt(), 1) is None
     assert recovery.plan_restart(StoreCorrupt(), MIN_REPAIR_PERIOD_S) is not None
-    shutil.rmtree(folder.path)
-    assert Recovery(folder).plan_restart(StoreCorrupt(), 0) is None

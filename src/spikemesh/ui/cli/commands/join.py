@@ -170,5 +170,5 @@ def join(
         from spikemesh.ui.site.folder import keep_site_current
 
         listeners.append(context.with_resource(keep_site_current(setup.folder, listener)))
-    recovery = Recovery(setup.folder) if ranks is None else None  # An error may have ended the other ranks.
+    recovery = Recovery() if ranks is None else None  # An error may have ended the other ranks.
     shutdown.run(run_node(setup, until=shutdown.run_until_signal, listeners=listeners, recovery=recovery))
