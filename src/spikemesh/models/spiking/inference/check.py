@@ -14,10 +14,14 @@ from spikemesh.models.spiking.model.weights import Floats, ModelWeights
 
 def runtime_agrees(family: Family, reference_losses: npt.ArrayLike) -> bool:
     """Return whether the C runtime reproduces the reference losses of a spiking model. This needs no torch."""
+    return losses_agree(compute_runtime_losses(family), reference_losses)
+
+
+def compute_runtime_losses(family: Family) -> Floats:
+    """Return the C runtime's counterpart of `compute_reference_losses`."""
     small = family.shrink()
     weights = ModelWeights.from_flat(small.config, make_reference_weights(small))
-    losses = compute_runtime_nats(weights, make_reference_tokens(small))
-    return losses_agree(losses, reference_losses)
+    return compute_runtime_nats(weights, make_reference_tokens(small))
 
 
 def compute_runtime_nats(weights: ModelWeights, sequences: Tokens) -> Floats:
