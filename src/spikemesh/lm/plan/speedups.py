@@ -30,9 +30,9 @@ class Speedup(msgspec.Struct, frozen=True):
 
 
 MEASURED_SPEEDUPS = (
-    Speedup("member", 16, 20, "spiking", 6.9),
+    Speedup("member", 16, 20, "spiking", 6.8),
     Speedup("guest", 16, 20, "spiking", 3.5),
-    Speedup("guest", 64, 20, "spiking", 5.8),
+    Speedup("guest", 64, 20, "spiking", 5.7),
     Speedup("guest", 1, 240, "spiking", 1.1),
     Speedup("guest", 1, 240, "transformer", 1.1),
     Speedup("guest", 4, 240, "spiking", 3.6),
@@ -42,7 +42,7 @@ MEASURED_SPEEDUPS = (
 )
 """The guests' pools arrived a quarter of a round after their round had ended."""
 
-LATE_SPEEDUP = Speedup("guest", 64, 20, "spiking", 3.3)
+LATE_SPEEDUP = Speedup("guest", 64, 20, "spiking", 3.0)
 """Here they arrived after a whole round, as they would in a large swarm."""
 
 
