@@ -78,7 +78,7 @@ async def test_buffers_survive_sealing_and_pruning(mesh: Mesh, backend: str) -> 
     retracted = await publish(mesh, 0, count=-1)
     await mesh.seal()
     await mesh.decide(Retract((retracted.id,)))
-    assert await settle(mesh, 63) == make_buffers(count=59, mask=True, var=4), "the others are not computed anew"
+    assert await settle(mesh, 63) == make_buffers(count=59, mask=True, var=4), "the others are not recomputed"
 
 
 @pytest.mark.long

@@ -64,7 +64,7 @@ def train_swarm(folder: Path) -> Outcome:
         watcher.wait_for_progress(KILL_AT)
         num_tokens_before_kill = watcher.count_trained_tokens(KILLED)
         nodes[KILLED].kill()
-        display.log(f"{KILLED} is killed without warning, and the run goes on")
+        display.log(f"{KILLED} is killed without warning, and the run continues")
 
         for progress, name, event in ((RESTART_AT, KILLED, "restarts"), (LATE_JOIN_AT, LATE, "joins late")):
             watcher.wait_for_progress(progress)

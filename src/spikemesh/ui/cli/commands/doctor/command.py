@@ -211,7 +211,7 @@ def _list_contacts(run_folder: RunFolder, ticket: Ticket | None, config: NodeCon
 def _print_findings(findings: list[Finding]) -> None:
     table = Table(show_header=False, box=None, padding=(0, 1))
     table.add_column(no_wrap=True)
-    table.add_column(max_width=20, overflow="fold", style="bold")  # A bucket's URL must leave room for the text.
+    table.add_column(max_width=20, overflow="fold", style="bold")  # A bucket's URL must not hide the text.
     table.add_column(overflow="fold")
     for finding in findings:
         text = escape_name(finding.message)
