@@ -36,6 +36,8 @@ class Setting(NamedTuple):
         yield Setting(2 * self.batch_size, self.lr_exponent)
         yield Setting(self.batch_size, self.lr_exponent + 1)
         yield Setting(self.batch_size, self.lr_exponent - 1)
+        if self.batch_size > 1:
+            yield Setting(self.batch_size // 2, self.lr_exponent)
 
 
 class Point(NamedTuple):
@@ -98,7 +100,7 @@ class LoneCurve:
         self.points.append(Point(num_tokens, self._measure(num_tokens, setting), setting))
 
     def _search(self, num_tokens: int, setting: Setting) -> Setting:
-        """Move to a better neighbor until there is none. The best batch only grows with the length of a run."""
+        """Move to a better neighbor until there is none."""
         for neighbor in setting.iter_neighbors():
             if self._measure(num_tokens, neighbor) < self._measure(num_tokens, setting):
                 return self._search(num_tokens, neighbor)
