@@ -33,11 +33,11 @@ MEASURED_SPEEDUPS = (
     Speedup("member", 16, 20, "spiking", 6.8),
     Speedup("guest", 16, 20, "spiking", 3.5),
     Speedup("guest", 64, 20, "spiking", 5.7),
-    Speedup("guest", 1, 240, "spiking", 1.1),
+    Speedup("guest", 1, 240, "spiking", 1.2),
     Speedup("guest", 1, 240, "transformer", 1.1),
-    Speedup("guest", 4, 240, "spiking", 3.6),
+    Speedup("guest", 4, 240, "spiking", 3.4),
     Speedup("guest", 4, 240, "transformer", 3.0),
-    Speedup("guest", 32, 240, "spiking", 14.8),
+    Speedup("guest", 32, 240, "spiking", 15.6),
     Speedup("guest", 32, 240, "transformer", 10.7),
 )
 """The guests' pools arrived a quarter of a round after their round had ended."""
