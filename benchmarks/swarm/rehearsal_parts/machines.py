@@ -172,8 +172,10 @@ class WindowsMachine(Machine):
         subprocess.run(["wineserver", "--wait"], env=variables, timeout=HANG_S, check=True)
 
     def _build_terminal(self, line: str) -> list[str]:
+        # The script that starts Wine turns all relays off, so the emulated one is set inside the terminal.
+        assignments = [f'set "{name}={value}"' for name, value in self.variables.items()]
         # Wine ignores a program's request for a low priority, so this guest would crowd out the others.
-        return ["nice", "-n", str(NICENESS), *self._user.build_terminal(line)]
+        return ["nice", "-n", str(NICENESS), *self._user.build_terminal(*assignments, line)]
 
     def _build_variables(self) -> dict[str, str]:
         return self._user.variables | {"PYTHONPYCACHEPREFIX": windows.to_windows_path(self.home / "compiled")}
