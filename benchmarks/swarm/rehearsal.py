@@ -10,7 +10,8 @@ raises the budget and lowers the learning rate. One tuned AdamW worker then trai
 
 The first rehearsal also builds the wheels and installs them eight times, which takes 15 minutes and 15 GB in
 build/rehearsal. The logs, the page and the exported models stay in build/rehearsal/VERSION. It needs root, iproute2,
-nftables, micromamba, and the packages that `make test-windows` asks for.
+nftables, micromamba, and the packages that `make test-windows` asks for. The swarm and the lone worker's runs are
+cached in benchmarks/results/rehearsal, so `--rerun swarm` plays the rehearsal again.
 """
 
 from __future__ import annotations
@@ -19,10 +20,12 @@ import argparse
 import shutil
 import sys
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from benchmarks import ROOT
-from benchmarks.common.cache import add_rerun_option
+from benchmarks.common.cache import add_rerun_option, load_or_measure
 from benchmarks.common.corpora import Stories
 from benchmarks.common.report import Report
 from benchmarks.model.ladder_parts.lab import BPB
@@ -31,6 +34,7 @@ from benchmarks.swarm.rehearsal_parts.installer import serve_installer
 from benchmarks.swarm.rehearsal_parts.script import Plan, Rehearsal
 from benchmarks.swarm.rehearsal_parts.work import count_used_tokens
 from benchmarks.swarm.rehearsal_parts.world import World
+from benchmarks.swarm.speedup_parts.runs import Result
 from spikemesh.models.evaluation import evaluate
 from spikemesh.utils.system.process import treat_termination_as_interrupt
 from testbed.network.lab import find_missing_requirement
@@ -41,41 +45,65 @@ MIN_USED_SHARE = 0.9
 MIN_EFFICIENCY = 0.5
 
 
-def report_run(report: Report, rehearsal: Rehearsal) -> None:
-    final = rehearsal.final
-    organizer = final["organizer"]
-    digests = {stats.digest for stats in final.values()}
-    report.at_most("digests", len(digests), "digests", target=1, note=f"among {', '.join(final)}")
-    report.record("tokens", organizer.num_tokens, "tokens", note=f"in {organizer.num_trained_updates} updates")
-    report.record("round", organizer.pooling.round_s, "s", note="the default")
-    note = f"the partition averaged {organizer.num_averaged} and discarded {organizer.num_discarded}"
-    report.record("pools", organizer.num_pools, "pools", note=note)
+def play(plan: Plan, output: Path, *, installs: bool) -> dict[str, Any]:
+    """Play the rehearsal in the folder `output`, and return what it has measured."""
+    shutil.rmtree(output, ignore_errors=True)
+    output.mkdir(parents=True)
+    with ExitStack() as stack:
+        host = stack.enter_context(serve_installer(CACHE)) if installs else None
+        data_files = [plan.stories / "train.jsonl.gz", plan.stories / "valid.jsonl.gz"]
+        world = World(stack, CACHE, output, data_files, has_wine=installs)
+        rehearsal = Rehearsal(world, plan, host)
+        rehearsal.play()
+
+    organizer = rehearsal.final["organizer"]
+    used = count_used_tokens(output / "run")
+    return {
+        "loss": evaluate(output / "run", plan.stories / "test.jsonl.gz").bits_per_byte,
+        "digests": {name: stats.digest for name, stats in rehearsal.final.items()},
+        "round_s": organizer.pooling.round_s,
+        "pools": {"all": organizer.num_pools, "averaged": organizer.num_averaged, "discarded": organizer.num_discarded},
+        "guests": {
+            guest.name: {"trained": meter.num_tokens, "used": used[meter.key], "seconds": meter.seconds}
+            for guest, meter in rehearsal.meters.items()
+        },
+    }
 
 
-def report_work(report: Report, world: World, rehearsal: Rehearsal) -> int:
+def report_run(report: Report, result: Result) -> None:
+    digests = result["digests"]
+    report.at_most("digests", len(set(digests.values())), "digests", target=1, note=f"among {', '.join(digests)}")
+    report.record("round", result["round_s"], "s", note="the default")
+    pools = result["pools"]
+    note = f"the partition averaged {pools['averaged']} and discarded {pools['discarded']}"
+    report.record("pools", pools["all"], "pools", note=note)
+    report.record("loss", result["loss"], BPB, note="test split")
+
+
+def report_work(report: Report, guests: Result) -> int:
     """Report how much of the honest guests' work was used, and return the tokens that were spent on the model."""
-    used = count_used_tokens(world.output / "run")
-    honest = {guest.name: meter for guest, meter in rehearsal.meters.items() if guest is not world.attacker}
-    for name, meter in honest.items():
-        note = f"of {meter.num_tokens} tokens; it was paused for {meter.seconds['paused']:.0f} s"
-        report.record(f"used.{name}", used[meter.key] / meter.num_tokens, "share", note=note)
-    num_trained = sum(meter.num_tokens for meter in honest.values())
-    num_used = sum(used[meter.key] for meter in honest.values())
+    honest = {name: guest for name, guest in guests.items() if name != "attacker"}
+    for name, guest in honest.items():
+        note = f"of {guest['trained']} tokens; it was paused for {guest['seconds'].get('paused', 0):.0f} s"
+        report.record(f"used.{name}", guest["used"] / guest["trained"], "share", note=note)
+    num_trained = sum(guest["trained"] for guest in honest.values())
+    num_used = sum(guest["used"] for guest in honest.values())
     note = f"of the {num_trained} tokens that the honest guests trained on"
     report.at_least("used", num_used / num_trained, "share", target=MIN_USED_SHARE, note=note)
     # The attacker trains honestly at first, and the model keeps that work.
-    return num_trained + used[rehearsal.meters[world.attacker].key]
+    return num_trained + guests["attacker"]["used"]
 
 
-def report_speedup(report: Report, rehearsal: Rehearsal, lone_tokens: float) -> None:
+def report_speedup(report: Report, guests: Result, lone_tokens: float) -> None:
     """Compare with a lone worker that is as fast as the busiest guest, and never waits."""
-    busiest = max(rehearsal.meters.values(), key=lambda meter: meter.num_tokens)
-    duration_s = busiest.seconds["training"] + busiest.seconds["paused"]
-    tokens_per_s = busiest.num_tokens / busiest.seconds["training"]
+    busiest = max(guests.values(), key=lambda guest: guest["trained"])
+    training_s = busiest["seconds"]["training"]
+    duration_s = training_s + busiest["seconds"]["paused"]
+    tokens_per_s = busiest["trained"] / training_s
     report.record("duration", duration_s / 60, "minutes", note="of training, including the pauses")
     note = f"over one worker with {tokens_per_s:.0f} tokens/s, the busiest guest's speed on this shared machine"
     report.record("speedup", lone_tokens / tokens_per_s / duration_s, "times", note=note)
-    num_workers = sum(meter.num_tokens for meter in rehearsal.meters.values()) / busiest.num_tokens
+    num_workers = sum(guest["trained"] for guest in guests.values()) / busiest["trained"]
     report.record("workers", num_workers, "workers", note="the tokens of all guests / those of the busiest")
 
 
@@ -99,25 +127,18 @@ def main() -> int:
     preset, num_tokens = VERSIONS[arguments.version]
     plan = Plan(preset=preset, num_tokens=num_tokens, stories=arguments.stories.resolve())
     output = CACHE / arguments.version
-    shutil.rmtree(output, ignore_errors=True)
-    output.mkdir(parents=True)
-    with ExitStack() as stack:
-        host = None if arguments.no_install else stack.enter_context(serve_installer(CACHE))
-        data_files = [plan.stories / "train.jsonl.gz", plan.stories / "valid.jsonl.gz"]
-        world = World(stack, CACHE, output, data_files, has_wine=host is not None)
-        rehearsal = Rehearsal(world, plan, host)
-        rehearsal.play()
-
-    report_run(report, rehearsal)
-    swarm_tokens = report_work(report, world, rehearsal)
-    loss = evaluate(output / "run", plan.stories / "test.jsonl.gz").bits_per_byte
-    report.record("loss", loss, BPB, note=f"test split; `{plan.preset}`")
+    installs = not arguments.no_install
+    inputs = {"preset": preset, "num_tokens": num_tokens, "installs": installs}
+    play_once = partial(play, plan, output, installs=installs)
+    result = load_or_measure("rehearsal", f"{preset}.swarm", inputs, play_once, rerun=arguments.rerun)
+    report_run(report, result)
+    swarm_tokens = report_work(report, result["guests"])
 
     curve = make_lone_curve(plan, output / "run", arguments.rerun)
-    lone_tokens = curve.find_tokens(loss)
+    lone_tokens = curve.find_tokens(result["loss"])
     for point in curve.points:
         report.record(f"alone.tokens{point.num_tokens}", point.loss, BPB, note=str(point.setting))
     note = f"the tokens that one tuned AdamW worker needs for that loss / the swarm's {swarm_tokens}"
     report.at_least("efficiency", lone_tokens / swarm_tokens, "share", target=MIN_EFFICIENCY, note=note)
-    report_speedup(report, rehearsal, lone_tokens)
+    report_speedup(report, result["guests"], lone_tokens)
     return report.finish(arguments.version)
