@@ -25,7 +25,6 @@ class Deep(Family):
         return nn.Sequential(nn.Embedding(257, 64), *blocks, nn.Linear(64, 257))
 
 
-screening.MIN_RELEASING_PARAMETERS = 0
 family = Deep(Deep.Config())
 screener = screening.Screener(family, DevicePlan(micro_batch=16), lambda: np.zeros((16, 1025), np.int64))
 for thread in [ThreadPoolExecutor(1) for _ in range(4)]:

@@ -25,9 +25,6 @@ from spikemesh.utils.system.memory import release_freed_memory
 
 Losses = npt.NDArray[np.float64]
 
-MIN_RELEASING_PARAMETERS = 1 << 23
-"""The activations of a smaller model take too little memory to be worth returning to the OS after each batch."""
-
 
 class Screener:
     """Measures weights on fresh text. Only one thread may use it at a time.
@@ -71,8 +68,7 @@ class Screener:
         finally:
             model.module.zero_grad()
             # The next batch may close in another thread, which cannot reuse what the heap of this one keeps.
-            if self._family.num_parameters >= MIN_RELEASING_PARAMETERS:
-                release_freed_memory()
+            release_freed_memory()
 
     def compare_losses(self, thetas: Sequence[Vector]) -> list[Losses]:
         """Return the losses [S] of several weights [A] on the same sample. The mean of each is in nats per byte."""
