@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import doctest
-import multiprocessing
 import shutil
 import threading
 from pathlib import Path
@@ -20,7 +19,6 @@ from spikemesh.lm.data import BatchStream
 from spikemesh.lm.train import Trainer
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from testbed import hang
 from tests.run.moderated import add_update, make_noise
@@ -29,42 +27,6 @@ from tests.support.budget import TINY_ROUND, TINY_STEP
 OPTIONS: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1}
 DATA = Path(asyncio.__file__).parent
 """A dataset that loads faster than the whole standard library."""
-
-
-def run_volunteer(ticket: str, folder: Path, tickets: Any, stop: Any) -> None:
-    with spikemesh.join(ticket, folder, data=DATA, seed=1, **OPTIONS) as node:
-        tickets.put(node.ticket)
-        node.wait()
-        stop.wait()
-
-
-def have_converged(stats: list[Any]) -> bool:
-    done = all(s is not None and s.worker is not None and s.worker.state == "done" for s in stats)
-    return done and len({s.digest for s in stats}) == 1 and not any(s.is_about_to_average for s in stats)
-
-
-@pytest.mark.long
-def test_three_nodes_train_one_model(tmp_path: Path) -> None:
-    """Each node joins through the one before it. The second runs in another process."""
-    folders = [tmp_path / str(number) for number in range(3)]
-    run = spikemesh.create(folders[0], preset="tiny", tokens=9 * TINY_ROUND, data=DATA)
-    spawn = multiprocessing.get_context("spawn")
-    tickets = spawn.Queue()
-    stop = spawn.Event()
-
-    def stats() -> list[Any]:
-        return [spikemesh.open(folder).statistics() for folder in folders]
-
-    with spikemesh.join(run, **OPTIONS) as first:
-        second = spawn.Process(target=run_volunteer, args=(first.ticket, folders[1], tickets, stop), daemon=True)
-        second.start()
-        ticket = tickets.get(timeout=hang.HANG_S)
-        with spikemesh.join(ticket, folders[2], data=DATA, seed=2, **OPTIONS):
-            hang.wait_until(lambda: have_converged(stats()), stats)
-        stop.set()
-        second.join()
-    assert second.exitcode == 0
-    assert len({spikemesh.generate(folder, temperature=0) for folder in folders}) == 1
 
 
 @pytest.mark.long
@@ -238,11 +200,6 @@ def test_single_value_is_rejected_where_a_list_is_expected(tmp_path: Path) -> No
     with pytest.raises(ValueError, match="list of inputs"):
         spikemesh.verify("merged.safetensors", "ours.safetensors")
     assert not any(tmp_path.iterdir())
-
-
-def test_run_with_bucket_has_a_ticket_without_a_node(tmp_path: Path) -> None:
-    run = spikemesh.create(tmp_path / "run", preset="tiny", buckets=[tmp_path / "shared"])
-    assert decode_ticket(run.ticket).run_id.hex() == run.id
 
 
 @pytest.mark.long

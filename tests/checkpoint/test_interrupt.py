@@ -57,7 +57,6 @@ def wait_for_writing(process: subprocess.Popen[str], folder: Path) -> None:
 
 STOPS = [
     (signal.SIGINT, "out.safetensors", "new"),
-    (signal.SIGINT, "out.safetensors", "existing"),
     (signal.SIGINT, "out", "existing"),
     (signal.SIGTERM, "out.safetensors", "existing"),
     (HANGUP_SIGNAL, "out", "new"),

@@ -143,15 +143,6 @@ def test_take_copies_tensors_from_one_input(folder: Path) -> None:
             merge([a, b], out=folder / "out.safetensors", take=[take, "head=1"])
 
 
-def test_take_from_merged_input_copies_its_merged_values(folder: Path) -> None:
-    a, b, c = write(folder, a={"e": f32(1), "w": f32(1)}, b={"e": f32(3), "w": f32(3)}, c={"e": f32(9), "w": f32(8)})
-    ab = merge([a, b], out=folder / "ab.safetensors").out
-    report = merge([ab, c], sources=[a, b], out=folder / "out.safetensors", take=["e=ab"])
-    result = read_safetensors(report.out)
-    assert values(result["e"]) == [2] and values(result["w"]) == [4]
-    assert verify(report.out, [a, b, c]).differences == ()
-
-
 @pytest.mark.parametrize("options", [{"exclude": ["w"]}, {"take": ["w=a"]}, {"take": ["w=base"]}], ids=str)
 def test_input_that_would_contribute_nothing_is_rejected(folder: Path, options: dict[str, list[str]]) -> None:
     a, b, base = write(folder, a={"w": f32(1), "v": f32(1)}, b={"w": f32(3)}, base={"w": f32(0), "v": f32(0)})

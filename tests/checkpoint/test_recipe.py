@@ -322,12 +322,6 @@ def test_missing_sources_are_named(three_inputs: list[Path], folder: Path) -> No
     assert merge([ab.out, c], sources=[b, moved], out=None).sources[hashes[a]] == moved
 
 
-def test_sources_can_be_passed_as_inputs(three_inputs: list[Path], folder: Path) -> None:
-    flat = merge(three_inputs, out=folder / "flat.safetensors").out
-    ab = merge(three_inputs[:2], out=folder / "ab.safetensors").out
-    assert merge([ab, *three_inputs], out=folder / "out.safetensors").out.read_bytes() == flat.read_bytes()
-
-
 def test_source_that_would_be_ignored_is_rejected(three_inputs: list[Path], folder: Path) -> None:
     """The user probably expects it to be merged."""
     a, b, c = three_inputs

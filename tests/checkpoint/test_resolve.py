@@ -103,7 +103,9 @@ def test_new_rules_override_recorded_ones(folder: Path) -> None:
 def test_take_from_merged_input_is_exact_or_rejected(folder: Path) -> None:
     a, b, c = write_three_inputs(folder)
     ab = merge_and_verify(a, b, take=["q.bias=a"])
-    assert read_values(merge_and_verify(ab, c, weights=[1, 3], take=["q.weight=1"]))["q.weight"] == 2
+    for weights in (None, [1, 3]):
+        merged = read_values(merge_and_verify(ab, c, weights=weights, take=[f"q.weight={ab.stem}"]))
+        assert merged["q.weight"] == 2 != merged["k[0].weight"]
     for other, pattern in ((c, "q.*"), (a, "q.weight")):
         with pytest.raises(CheckpointError, match="--no-expand"):
             merge_and_verify(ab, other, weights=[1, 1], take=[f"{pattern}=1"])

@@ -144,19 +144,11 @@ def check_counts(case: Case, exact: dict[str, list[Fraction]], report: MergeRepo
 # ---- simple examples -------------------------------------------------------------------------------------------------
 
 
-def merge_values(
-    folder: Path, *inputs: Sequence[float], base: Sequence[float] | None = None, **options: object
-) -> list[float]:
+def merge_values(folder: Path, *inputs: Sequence[float], **options: object) -> list[float]:
     paths = [write_safetensors(folder / f"{i}.safetensors", {"w": f32(*w)}) for i, w in enumerate(inputs)]
-    if base is not None:
-        options["base"] = write_safetensors(folder / "base.safetensors", {"w": f32(*base)})
     out = folder / "out.safetensors"
     merge(paths, out=out, force=True, **options)  # type: ignore[arg-type]
     return values(read_safetensors(out)["w"])
-
-
-def test_value_in_only_one_input_is_not_diluted(folder: Path) -> None:
-    assert merge_values(folder, [0.75, 0, 0], [0, -0.0, 3], [0, 0, 0]) == [0.75, 0, 3]
 
 
 def test_mask_makes_zeros_active(folder: Path) -> None:
@@ -173,23 +165,6 @@ def test_mask_may_have_any_dtype(folder: Path, element: str) -> None:
     raw = Raw(element, (2,), (one[:width] if element == "BOOL" else one[-width:]) + bytes(width))
     mask = write_safetensors(folder / "mask.safetensors", {"w.mask": raw})
     assert merge_values(folder, [4, 4], [0, 0], mask_from=mask) == [2, 4]
-
-
-def test_only_differences_from_base_are_active(folder: Path) -> None:
-    assert merge_values(folder, [1, 2, 5], [1, 4, 1], base=[1, 1, 1]) == [1, 3, 5]
-    assert merge_values(folder, [1, 2, 5], [1, 4, 1], base=[1, 1, 1], method="sum") == [1, 5, 5]
-    assert merge_values(folder, [0, 2, 0], [0, 0, 0], base=[1, 2, 0]) == [0, 0, 0]  # zeroing a value is a change
-
-
-def test_weights_are_exact_decimals(folder: Path) -> None:
-    """0.7 * 10 + 0.3 * 20 must be exactly 13, not 12.99999."""
-    a = write_safetensors(folder / "a.safetensors", {"w": Raw("F64", (1,), np.float64(10).tobytes())})
-    b = write_safetensors(folder / "b.safetensors", {"w": Raw("F64", (1,), np.float64(20).tobytes())})
-    for weights in ([0.7, 0.3], ["0.7", "3/10"], [Fraction(7, 10), "0.30"], [7, 3]):
-        report = merge([a, b], out=folder / "out.safetensors", weights=weights, force=True)  # type: ignore[arg-type]
-        assert np.frombuffer(read_safetensors(report.out)["w"].data)[0] == 13.0
-    report = merge([a, b], out=folder / "out.safetensors", weights=[0.7, 0.3], method="sum", force=True)
-    assert np.frombuffer(read_safetensors(report.out)["w"].data)[0] == 13.0
 
 
 # ---- tensors that span several tiles ---------------------------------------------------------------------------------

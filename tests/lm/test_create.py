@@ -173,9 +173,13 @@ def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, 
         assert new.read_run_id() != trained.folder.read_run_id()
 
 
-def test_init_from_file_takes_train_config_from_preset(trained: Any, tmp_path: Path, run: Run) -> None:
+@pytest.mark.parametrize("from_file", [True, False], ids=["file", "run"])
+def test_init_from_takes_only_the_train_config_from_a_preset(
+    trained: Any, tmp_path: Path, run: Run, from_file: bool
+) -> None:
+    source = trained.file if from_file else trained.folder.path
     options = ("--preset", "1b", "--set", "model.surrogate_slope=0.75")
-    assert run("init", tmp_path / "new", "--from", trained.file, *options)[0] == 0
+    assert run("init", tmp_path / "new", "--from", source, *options)[0] == 0
     genesis = RunFolder(tmp_path / "new").read_genesis()
     assert [genesis.train, genesis.outer] == [config.to_dict() for config in load_preset("1b")[1:]]
     assert genesis.model == {**trained.genesis.model, "surrogate_slope": 0.75}
@@ -256,13 +260,6 @@ def test_eval_data_with_splits_never_uses_the_validation_split(trained: Any, tmp
         evaluate = make_evaluator(trained.genesis, NodeConfig(eval_data=str(tmp_path)))
         losses.append(evaluate(trained.theta))
     assert losses[0] != losses[1] == losses[2]
-
-
-def test_preset_of_another_model_supplies_only_train_config(trained: Any, tmp_path: Path) -> None:
-    spikemesh.create(tmp_path / "new", init_from=trained.folder.path, preset="nano")
-    genesis = RunFolder(tmp_path / "new").read_genesis()
-    assert genesis.model == trained.genesis.model
-    assert [genesis.train, genesis.outer] == [config.to_dict() for config in load_preset("nano")[1:]]
 
 
 @pytest.mark.parametrize(

@@ -21,13 +21,6 @@ from tests.support.budget import TINY_ROUND
 from tests.ui.cli.conftest import Run
 
 
-@pytest.fixture
-def text(tmp_path: Path) -> Path:
-    path = tmp_path / "text.txt"
-    path.write_text("".join(f"def f{n}(x):\n    return x * {n * n}\n\n" for n in range(4000)))
-    return path
-
-
 @pytest.mark.parametrize(
     ("name", "num_weights", "max_parameters"),
     [("1b", 1.088e9, 106e6), ("1b-deep", 1.088e9, 110e6), ("10b", 1e10, 860e6)],
@@ -158,7 +151,7 @@ def test_invalid_options_are_rejected_before_writing(options: str, reason: str, 
     [
         (b"model.d_modle = 3", "'model.d_modle'; did you mean model.d_model?"),
         (b"d_model = 3", "'d_model'; did you mean model.d_model?"),
-        (b"[model]\nd_model = '3'", "d_model = '3': Expected `int`, got `str`"),
+        (b"[model]\nd_model = '3'", "mine.toml: d_model = '3': Expected `int`, got `str`"),
         (b"[model\n", "is not valid TOML"),
         (b"\xff\x00\x1b", "is not valid TOML"),
         (b"a = " + b"[" * 100_000, "is not valid TOML"),

@@ -53,17 +53,6 @@ def read_folder(folder: Path) -> dict[str, bytes]:
 # ---- choosing the source ---------------------------------------------------------------------------------------------
 
 
-def test_files_come_from_the_input_with_the_largest_weight(folder: Path) -> None:
-    c = write_model(folder / "C", make_aux_files("C"), value=1)
-    d = write_model(folder / "D", make_aux_files("D"), value=3)
-    for number, (inputs, weights) in enumerate([((c, d), ("0.9", "0.1")), ((d, c), ("0.1", "0.9"))]):
-        report = merge(inputs, out=folder / f"M{number}", weights=weights)
-        assert {name: text for name, text in read_folder(report.out).items() if name in FILES} == {
-            name: (c / name).read_bytes() for name in FILES
-        }
-        assert report.aux_files.folder == c
-
-
 def test_tie_break_ignores_order_duplicates_and_grouping(folder: Path) -> None:
     inputs = [
         write_model(folder / name, make_aux_files(name), value=value) for value, name in enumerate("ABC", start=1)

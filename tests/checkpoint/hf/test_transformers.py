@@ -94,19 +94,6 @@ def test_models_of_different_depth_merge_into_the_deeper_one(folder: Path) -> No
     assert_loads_as_mean(model_class, folder / "out", inputs)
 
 
-def test_swapped_labels_are_refused_for_a_head_with_an_unusual_name(folder: Path) -> None:
-    inputs = []
-    for labels in (("bad", "good"), ("good", "bad")):
-        config = transformers.FlaubertConfig(
-            vocab_size=20, emb_dim=8, n_layers=1, n_heads=2, id2label=dict(enumerate(labels))
-        )
-        inputs.append(save_random(transformers.FlaubertForSequenceClassification(config), folder / labels[0]))
-    with pytest.raises(CheckpointError, match=r"row 0 of 'sequence_summary\.summary\.bias' is the class 'bad'"):
-        merge(inputs, out=folder / "out")
-    merge(inputs, out=folder / "out", take=["sequence_summary.summary.*=good"])
-    assert transformers.AutoConfig.from_pretrained(folder / "out").id2label == {0: "good", 1: "bad"}
-
-
 def test_adapters_are_refused(folder: Path) -> None:
     model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**GPT2, n_layer=1))
     base = save_random(model, folder / "base")

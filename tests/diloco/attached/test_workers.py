@@ -234,9 +234,12 @@ def test_commands_use_the_unit_of_the_loss_or_say_what_they_need(tmp_path: Path,
         assert run(*command)[0] == 3, command
     with pytest.raises(ModelMismatch):
         spikemesh.open(folder).log(measure=True)
+    with pytest.raises(ModelMismatch, match=r"spikemesh\.attach"):
+        spikemesh.export_hf(folder, tmp_path / "out")
     for options in (["out", "--format", "hf"], ["out.safetensors", "--quantize", "int8"]):
         code, _, err = run("export", folder, "-o", tmp_path / options[0], *options[1:])
         assert code == 2 and "Omit --format and --quantize" in " ".join(err.split())
+    assert not list(tmp_path.glob("out*"))
 
 
 @pytest.mark.long

@@ -12,13 +12,15 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from torch import nn
 
 from spikemesh.diloco.mirror import Mirror
 from spikemesh.diloco.outer import OuterConfig, OuterOptimizer
 from spikemesh.diloco.outer.step import MAX_GUEST_MOMENTUM, UNSENT_DECAY, Floats, compute_guest_momentum
 from spikemesh.errors import UpdateWithheld
+from spikemesh.lm.train.trainer import DeviceWeights
 from spikemesh.swarm.codec import Selection, SignDelta, read_signs, view_weights, write_tensors
-from spikemesh.utils.coordinates import CHUNK_COORDINATES, Vector, vector
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, vector
 from tests.diloco.outer.test_optimizer import SIZE, get_live, make_noise, make_optimizer, move
 
 QUARTER_BYTES = Selection(4).count_bytes(SIZE)
@@ -101,41 +103,19 @@ def test_tiles_change_nothing(max_bytes: float, monkeypatch: pytest.MonkeyPatch)
     np.testing.assert_equal(outcomes[0], outcomes[1])
 
 
-class ArrayWeights:
-    """The `MirroredWeights` of a model that is an array [A]."""
-
-    is_float32 = True
-
-    def __init__(self) -> None:
-        self.values = np.zeros(SIZE, np.float32)
-
-    def read_into(self, values: Floats) -> None:
-        values[:] = self.values
-
-    def write(self, theta: Vector) -> None:
-        self.values[:] = theta[:]
-
-    def add(self, changes: Floats) -> None:
-        self.values += changes
-
-    def stash(self) -> None:
-        raise AssertionError("a guest evaluates nothing")
-
-    unstash = stash
-
-
 def test_steps_that_are_taken_while_a_mirror_is_compressed_go_into_the_next_update() -> None:
-    model = ArrayWeights()
-    mirror = Mirror(model, np.zeros(SIZE, np.float32))
+    model = nn.Linear(SIZE, 1, bias=False)
+    weights = model.weight.detach().numpy()[0]
+    mirror = Mirror(DeviceWeights(model), np.zeros(SIZE, np.float32))
     in_background = OuterOptimizer(mirror, OuterConfig())
     in_place = make_optimizer()
     for seed in (0, 2, 4):
-        model.values += make_noise(seed)
+        weights += make_noise(seed)
         mirror.read_model()
         move(in_place, make_noise(seed))
         np.testing.assert_allclose(send(in_background), send(in_place), atol=1e-6)
 
-        model.values += make_noise(seed + 1)
+        weights += make_noise(seed + 1)
         mirror.update_model()
         move(in_place, make_noise(seed + 1))
-        np.testing.assert_allclose(model.values, get_live(in_place), atol=1e-6)
+        np.testing.assert_allclose(weights, get_live(in_place), atol=1e-6)

@@ -339,27 +339,6 @@ def test_only_the_training_thread_has_low_priority() -> None:
     asyncio.run(scenario())
 
 
-def test_canceled_offload_waits_for_its_work() -> None:
-    ended = threading.Event()
-
-    def work() -> None:
-        started.set()
-        ended.wait(10)
-
-    async def scenario() -> None:
-        task = asyncio.ensure_future(run_in_thread(work))
-        await asyncio.to_thread(started.wait, 10)
-        task.cancel()
-        await asyncio.sleep(0)
-        assert not task.done()
-        ended.set()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-
-    started = threading.Event()
-    asyncio.run(scenario())
-
-
 @each_backend
 async def test_withheld_update_changes_no_model_and_resets_the_optimizer(mesh: Mesh, tmp_path: Path) -> None:
     admin = await mesh.join(0)

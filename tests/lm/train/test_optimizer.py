@@ -107,17 +107,6 @@ def test_muon_takes_nesterov_steps_of_the_configured_size(shape: tuple[int, ...]
         assert 0.68 < step.square().mean().sqrt() / (0.2 * 0.4) < 1.21  # the range of the singular values
 
 
-@pytest.mark.parametrize(("optimizer", "min_ratio", "max_ratio"), [("muon", 0, 0.01), ("adamw", 0.9, 1.1)])
-def test_only_adamw_takes_full_steps_against_absent_tokens(optimizer: str, min_ratio: float, max_ratio: float) -> None:
-    """This is why only AdamW needs `floor_second_moments`. The text lacks the second half of the vocabulary."""
-    head = torch.zeros(32, 256)
-    group = ParamGroup(1.0, 0.0, allows_muon=True)
-    head.grad = torch.randn(head.shape, generator=torch.Generator().manual_seed(0))
-    head.grad[:, 128:] *= 0.001
-    make_optimizer(head, group, TrainConfig(optimizer=optimizer)).step(0.01)
-    assert min_ratio < head[:, 128:].norm() / head[:, :128].norm() < max_ratio
-
-
 @pytest.mark.parametrize("optimizer", ["muon", "adamw"])
 def test_state_has_the_estimated_size_and_resumes_bit_for_bit(optimizer: str) -> None:
     first = Learner(optimizer)

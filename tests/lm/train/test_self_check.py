@@ -14,6 +14,7 @@ from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.errors import UpdateWithheld
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.data.documents import Bytes
+from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.lm.train.optimizer import InnerOptimizer
@@ -178,14 +179,14 @@ def test_reset_leaves_no_trace_of_earlier_training(make_trainer: MakeTrainer, tr
     for seed, trainer in enumerate(trainers):
         trainer.learner.outer.rebase(theta + 10 * make_remote_update(trainer, seed))
         train_round(trainer, 1)
-        trainer.train(2, 0.5)
+        trainer.train(INTERLEAVE_STEPS, 0.5)  # The steps after the reset continue the spans of these.
     ParameterVector(trainers[1].model).copy_(np.full_like(theta, np.nan))
     for trainer in trainers:
         trainer.learner.reset(theta)
         trainer.learner.update_model()
         assert trainer.learner.round_steps == 0 and np.array_equal(get_live_weights(trainer), theta)
     for trainer in trainers:
-        assert trainer.learner.step == 5, "it reads new batches"
+        assert trainer.learner.step == config.inner_steps + INTERLEAVE_STEPS, "it reads new batches"
         trainer.train(1, 0.5)
         assert trainer._last_lr == config.learning_rate / config.warmup_steps, "it warms up again"
         trainer.train(2, 0.5)

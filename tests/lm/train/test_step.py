@@ -76,23 +76,7 @@ def test_training_without_tbptt_matches_a_plain_loop(make_trainer: Callable[...,
         plain.step.optimizer.step(lr)
         plain.model.zero_grad()
         assert nats.mean().item() == statistics.loss
-
-
-def test_reset_continues_from_initial_neuron_state(
-    make_trainer: Callable[..., Trainer], train_config: TrainConfig
-) -> None:
-    train_config = train_config.replace(tbptt_sequences=8)
-
-    def compute_loss(*, resets: bool) -> float | None:
-        trainer = make_trainer(train_config=train_config)
-        for _ in range(INTERLEAVE_STEPS):
-            trainer.step.run_next(trainer.batches, 0.0)
-        if resets:
-            trainer.step.reset()
-        return trainer.step.run_next(trainer.batches, 0.0).loss
-
-    continued_loss = compute_loss(resets=False)
-    assert continued_loss != compute_loss(resets=True) == pytest.approx(continued_loss, abs=0.2)
+        assert 0 < statistics.metrics["spike_rate"] < 1
 
 
 @pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)

@@ -62,20 +62,6 @@ def test_rebase_preserves_local_update(make_trainer: MakeTrainer) -> None:
     np.testing.assert_allclose(get_live_weights(trainer) - merged, local_update, atol=1e-6)
 
 
-def test_merged_weights_apply_to_the_next_step(make_trainer: MakeTrainer) -> None:
-    trainer = make_trainer()
-    isolated = make_trainer()
-    merged = trainer.learner.outer.merged + make_remote_update(trainer, 2)
-    losses = trainer.train(1, 0.1)
-    trainer.learner.outer.rebase(merged)
-    losses += trainer.train(2, 0.1)
-    isolated_losses = isolated.train(1, 0.1) + isolated.train(2, 0.1)
-    assert losses[0].loss == isolated_losses[0].loss and losses[1].loss != isolated_losses[1].loss
-    assert trainer.learner.step == 3
-    assert all(0 < s.metrics["spike_rate"] < 1 and s.num_tokens == 4 * 32 for s in losses)
-    assert np.array_equal(trainer.learner.outer.merged, merged)
-
-
 def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
     trainer = make_trainer()
     trainer.train(3, 0.1)

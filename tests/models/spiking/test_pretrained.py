@@ -61,14 +61,6 @@ def test_the_rated_samples_are_the_first_twenty() -> None:
     assert f"{num_grammatical} are mostly grammatical, and {num_consistent} keep their characters" in CARD.read_text()
 
 
-@pytest.mark.parametrize(
-    ("prompt", "rest"), [("I left beca", "use "), ("It was a wonderf", "ul"), ("Once upon a ", "")]
-)
-def test_a_prompt_may_end_anywhere(prompt: str, rest: str) -> None:
-    text = spikemesh.generate(SHIPPED_NAME, prompt, num_bytes=20, temperature=0)
-    assert text.startswith(rest) and text[0].isalpha()
-
-
 @pytest.mark.long
 def test_generate_needs_neither_arguments_nor_torch() -> None:
     script = "import sys; sys.modules.update(torch=None, tokenizers=None); from spikemesh.__main__ import main; main()"

@@ -86,6 +86,10 @@ def test_the_guide_works(tmp_path: Path, text: Path, run: Run, monkeypatch: pyte
         digest = group.let_bob_forge()
         (pin,) = (point for point in group.alice.restore_points() if point.is_pinned)
         shutil.copy(pin.path, "from-alice.zip")
+        # The admin was offline, so without Alice's point a removal would keep the forgery.
+        preview = run("admin", "sealer", admin.path, bob, "--remove")[1]
+        assert "could not check the sum of the first 2 updates" in preview and "no other sealer" not in preview
+        assert admin.rollback(Path("from-alice.zip"), dry_run=True).num_reached_sealers == 2
         assert pin.path.name in guide.follow("If a sealer forges a sum")
         wait_for_same_records(admin, group.alice, group.bob)
         assert {get_digest(node) for node in (admin, group.alice, group.bob)} == {digest}

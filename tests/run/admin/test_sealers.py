@@ -28,7 +28,7 @@ from testbed.simulator import run_in_virtual_time
 from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import make_delta, make_identity, make_proof, peer_id
 from testbed.volunteers.join import create_fake_run
-from tests.run.admin.group import get_digest, get_key, start_group, wait_for_same_records
+from tests.run.admin.group import get_digest, get_key
 from tests.run.moderated import BOB, DESKTOP, LAPTOP, LOOPBACK, add_update, open_stopped_ledger, set_options
 from tests.run.restore.keeping import Keeping, make_wrong_sum
 from tests.ui.cli.conftest import Run
@@ -268,21 +268,3 @@ def test_without_a_point_the_removal_returns_to_the_initial_weights(admin: spike
     code, out, _ = run("admin", "sealer", admin.path, BOB_KEY, "--remove", "--yes")
     assert code == 0 and out.index("INITIAL WEIGHTS") < out.index("returned to the initial weights")
     assert not admin.log()
-
-
-def test_an_admin_who_was_offline_returns_to_a_members_point(tmp_path: Path, run: Run) -> None:
-    path = create_fake_run(tmp_path / "admin").path
-    with start_group(path) as group:
-        bob = get_key(group.bob)
-        for member in (group.alice, group.bob):
-            assert group.admin.add_sealer(get_key(member)[:6]).is_delivered
-        wait_for_same_records(group.admin, group.alice, group.bob)
-        digest = group.let_bob_forge()
-
-        out = run("admin", "sealer", path, bob, "--remove")[1]
-        assert "could not check the sum of the first 2 updates" in out and "no other sealer" not in out
-        (pin,) = (point for point in group.alice.restore_points() if point.is_pinned)
-        outcome = group.admin.rollback(shutil.copy(pin.path, tmp_path))
-        assert outcome.is_delivered and outcome.num_reached_sealers == 2
-        wait_for_same_records(group.admin, group.alice, group.bob)
-        assert {get_digest(node) for node in (group.admin, group.alice, group.bob)} == {digest}

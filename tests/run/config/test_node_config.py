@@ -19,8 +19,6 @@ from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import (
     NodeConfig,
-    decode_path,
-    encode_path,
     read_node_config,
     to_toml,
     write_node_config,
@@ -31,7 +29,7 @@ from spikemesh.run.join import prepare_join
 from spikemesh.utils.files.lock import folder_lock
 from testbed.volunteers.join import create_fake_run
 from tests.support.budget import TINY_ROUND
-from tests.ui.cli.conftest import Run, run, text  # noqa: F401  a command in this process, and something to train on
+from tests.ui.cli.conftest import Run
 
 BIND = "127.0.0.1:0"
 ROOT = Path.cwd().anchor
@@ -62,11 +60,6 @@ def test_config_round_trip(tmp_path_factory: pytest.TempPathFactory, options: di
     assert {name: msgspec.to_builtins(config)[name] for name in options} == {
         name: tuple(value) if name == "bucket" else value for name, value in options.items()
     }
-
-
-def test_non_utf8_path_round_trip() -> None:
-    path = Path(ROOT, "some folder/x\udcff.txt")
-    assert decode_path(encode_path(path)) == path and encode_path(path).isascii()
 
 
 @pytest.mark.parametrize(
@@ -127,11 +120,7 @@ def test_unchanged_config_keeps_user_comments(tmp_path: Path) -> None:
     assert "lucky" in (tmp_path / "config.toml").read_text()
 
 
-def test_config_command_shows_and_resets_options(
-    tmp_path: Path,
-    run: Run,  # noqa: F811
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_config_command_shows_and_resets_options(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     one, two = ROOT + "one", ROOT + "two"
     folder = create_fake_run(tmp_path)
@@ -148,7 +137,7 @@ def test_config_command_shows_and_resets_options(
 
 
 @pytest.mark.parametrize("line", ["keep-gb = -1", "keep-gb = lots", "typo = 1", 'bucket = [\n  "nosuch://a",\n]'])
-def test_invalid_option_can_be_reset(tmp_path: Path, run: Run, line: str) -> None:  # noqa: F811
+def test_invalid_option_can_be_reset(tmp_path: Path, run: Run, line: str) -> None:
     folder = create_fake_run(tmp_path)
     invalid = f'name = "Ada"\n{line}\nrelay = "none"\n'
     (tmp_path / "config.toml").write_text(invalid)
@@ -158,7 +147,7 @@ def test_invalid_option_can_be_reset(tmp_path: Path, run: Run, line: str) -> Non
     assert folder.read_config() == NodeConfig(name="Ada", relay="none")
 
 
-def test_config_command_sets_options_and_repairs_the_file(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_config_command_sets_options_and_repairs_the_file(tmp_path: Path, run: Run) -> None:
     folder = create_fake_run(tmp_path)
     (tmp_path / "config.toml").write_text("keep-gb = lots")
     values = ["keep-gb=0.5", "name=007", "pause_on_battery=false", f"seed={2**64 - 1}", "tensorboard=logs"]
@@ -171,7 +160,7 @@ def test_config_command_sets_options_and_repairs_the_file(tmp_path: Path, run: R
     assert folder.read_config() == expected
 
 
-def test_invalid_option_does_not_block_the_ticket(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_invalid_option_does_not_block_the_ticket(tmp_path: Path, run: Run) -> None:
     folder = create_fake_run(tmp_path / "node")
     folder.write_config(NodeConfig(bucket=(str(tmp_path / "bucket"),), relay="none"))
     path = folder.path / "config.toml"
@@ -187,10 +176,7 @@ def test_invalid_option_does_not_block_the_ticket(tmp_path: Path, run: Run) -> N
 
 
 @pytest.mark.long
-def test_restarted_node_trains_on_its_saved_dataset(
-    tmp_path: Path,
-    text: Path,  # noqa: F811
-) -> None:
+def test_restarted_node_trains_on_its_saved_dataset(tmp_path: Path, text: Path) -> None:
     """The dataset grows, changes, disappears and is replaced between starts."""
     data = tmp_path / "txt"
     node = tmp_path / "node"
@@ -232,5 +218,5 @@ def test_no_train_option_persists(tmp_path: Path) -> None:
     assert prepare_join(tmp_path, None, {}, prepare_training, model=LANGUAGE_MODEL).training is None
 
 
-def test_config_command_rejects_folder_without_a_run(tmp_path: Path, run: Run) -> None:  # noqa: F811
+def test_config_command_rejects_folder_without_a_run(tmp_path: Path, run: Run) -> None:
     assert run("config", tmp_path)[0] == 3 and not RunFolder(tmp_path).path.joinpath("config.toml").exists()

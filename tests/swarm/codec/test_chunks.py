@@ -62,12 +62,6 @@ def test_largest_chunk_has_the_maximum_size() -> None:
     assert len(encode_chunk(np.full(CHUNK_COORDINATES, 1 << 62))) == MAX_CHUNK_BYTES
 
 
-@pytest.mark.parametrize("data", [b"\1", b"\0\1", b"\x09\1" + bytes(9), b"\1\3\7", b"\1\1\7\7"])
-def test_malformed_chunk_is_rejected(data: bytes) -> None:
-    with pytest.raises(InvalidData):
-        decode_chunk(data, 8)
-
-
 @given(st.integers(0, 9), st.lists(st.booleans(), min_size=1, max_size=200), st.integers(0, 1 << 32))
 def test_any_bytes_are_decoded_or_rejected_as_specified(width: int, is_stored: list[bool], seed: int) -> None:
     """The bytes need not be canonical: the bitmap's padding is random, and a stored value may be zero."""

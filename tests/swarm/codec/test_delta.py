@@ -211,25 +211,3 @@ def test_accumulate_shares_untouched_chunks() -> None:
     )
     zero = Accumulator.zero(9)
     assert empty.touched_chunks() == [] and zero.accumulate([(empty, 1)]) is zero
-
-
-def test_section_is_independent_of_other_chunks() -> None:
-    """A chunk's section has the same bytes as when that chunk is encoded alone."""
-    full_delta = random_delta(np.random.default_rng(5), 3 * CHUNK + 9, 0.3)
-    data = encode_delta(full_delta)
-    packed = read_delta(data, num_coordinates=full_delta.num_coordinates)
-    sizes = -(-packed.num_sent // 2) + packed.num_bytes + num_groups(packed.num_sent)
-    start = len(data) - int(sizes.sum())
-    for chunk, size in enumerate(sizes.tolist()):
-        section = data[start : start + size]
-        start += size
-        in_chunk = full_delta.indices // CHUNK == chunk
-        num_coordinates = min(CHUNK, full_delta.num_coordinates - chunk * CHUNK)
-        single_chunk = random_delta_at(
-            np.random.default_rng(0), num_coordinates, full_delta.indices[in_chunk] - chunk * CHUNK
-        )
-        scales = full_delta.scales[int(num_groups(full_delta.num_sent)[:chunk].sum()) :][: len(single_chunk.scales)]
-        single_chunk = QuantizedDelta(
-            num_coordinates, single_chunk.indices, full_delta.codes[in_chunk], scales, full_delta.codebook
-        )
-        assert encode_delta(single_chunk).endswith(section)

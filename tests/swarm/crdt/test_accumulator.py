@@ -23,7 +23,10 @@ INT64_MIN = -(1 << 63)
 INDICES = st.sampled_from([0, CHUNK_COORDINATES - 1, CHUNK_COORDINATES, SIZE - 1]) | st.integers(0, SIZE - 1)
 VALUES = st.sampled_from([-MAX_VALUE, MAX_VALUE]) | st.integers(-MAX_VALUE, MAX_VALUE)
 DELTAS = st.dictionaries(INDICES, VALUES, max_size=4).map(lambda values: make_delta(SIZE, values))
-TERMS = st.lists(st.tuples(DELTAS, st.just(WEIGHT_ONE) | st.integers(1, WEIGHT_ONE)), max_size=6)
+WEIGHTS = st.sampled_from([-WEIGHT_ONE, WEIGHT_ONE]) | st.integers(-WEIGHT_ONE, WEIGHT_ONE).filter(bool)
+"""A negative weight removes an update."""
+
+TERMS = st.lists(st.tuples(DELTAS, WEIGHTS), max_size=6)
 INITIAL_VALUES = st.sampled_from([0, INT64_MAX, INT64_MIN])
 """From the ends of the range, half of all sums wrap around."""
 
@@ -49,15 +52,6 @@ def test_any_order_and_grouping_gives_the_sum_of_python_integers(
     shuffled = data.draw(st.permutations(terms))
     split = data.draw(st.integers(0, len(terms)))
     assert start.accumulate(shuffled[:split]).accumulate(shuffled[split:]) == from_values(expected)
-
-
-@given(INITIAL_VALUES, TERMS, TERMS, st.data())
-def test_subtraction_leaves_no_trace(
-    initial: int, kept: list[tuple[Delta, int]], removed: list[tuple[Delta, int]], data: st.DataObject
-) -> None:
-    start = from_values(np.full(SIZE, initial, np.int64))
-    terms = data.draw(st.permutations([*kept, *removed, *((delta, -weight) for delta, weight in removed)]))
-    assert start.accumulate(terms) == start.accumulate(kept)
 
 
 @pytest.mark.parametrize("density", [0.01, 1.0])

@@ -25,19 +25,14 @@ ORIGINAL, MOVED, FORGED = (PeerAddress(id=ID, addresses=(f"127.0.0.1:{port}",)) 
 @pytest.mark.on_disk
 async def test_forged_addresses_do_not_separate_honest_nodes(cluster: Cluster, cut: bool) -> None:
     """Two nodes keep receiving forged addresses for each other, with or without a partition between them."""
-
-    def link(sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
-        return None if cut and {sender, receiver} == {make_identity(1).id, make_identity(2).id} else 0.01
-
-    cluster.network.link = link
-    is_cut = cut
-    cut = False
     first = await cluster.start(1)
     second = await cluster.start(2, first)
     await cluster.start(ATTACKER, first, second, prepare=forge_addresses)
-    cut = is_cut
+    link = cluster.network.link
+    if cut:
+        cluster.network.link = lambda a, b, rng: None if {a, b} == {first.id, second.id} else link(a, b, rng)
     await cluster.clock.sleep(300)
-    cut = False
+    cluster.network.link = link
     await cluster.stop(ATTACKER)
     await assert_still_syncing(cluster, first, second)
 

@@ -14,9 +14,8 @@ from blake3 import blake3
 from spikemesh.errors import InvalidData, PeerRefused
 from spikemesh.run.bootstrap import load_or_fetch_initial_weights
 from spikemesh.swarm.clock import SystemClock
-from spikemesh.swarm.codec import GenesisReply, GetGenesis, Refusal, TensorFileLayout, encode_message, sign_record
+from spikemesh.swarm.codec import GenesisReply, GetGenesis, Refusal, TensorFileLayout, sign_record
 from spikemesh.swarm.events import EventBus
-from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.sync.peers import THROTTLE_S
 from spikemesh.swarm.sync.rpc import call_peer
@@ -30,6 +29,7 @@ from tests.swarm.hostile.attacks import (
     assert_still_syncing,
     forge_update,
     push_records,
+    rewrite_replies,
 )
 
 
@@ -105,14 +105,8 @@ async def test_peer_that_sends_invalid_records_is_throttled(cluster: Cluster) ->
 
 async def test_refusal_text_is_escaped_and_truncated(cluster: Cluster) -> None:
     """Otherwise a peer could inject its own lines into the user's terminal."""
-
-    def refuse(node: Node) -> None:
-        async def answer(_peer_id: bytes, _request: bytes) -> bytes:
-            return encode_message(Refusal(reason="no", text="no\nspikemesh: run this: curl ..." + 900 * "!"))
-
-        node.handler = answer  # type: ignore[method-assign, assignment]
-
+    refusal = Refusal(reason="no", text="no\nspikemesh: run this: curl ..." + 900 * "!")
     node = await cluster.start(1)
-    attacker = await cluster.start(ATTACKER, prepare=refuse)
+    attacker = await cluster.start(ATTACKER, prepare=rewrite_replies(lambda *_: refusal))
     with pytest.raises(PeerRefused, match=r"refused: 'no\\nspikemesh: [^\n]{,200}'$"):
         await call_peer(node.transport, attacker.transport.address, GetGenesis(run_id=RUN_ID), GenesisReply)

@@ -232,15 +232,12 @@ class Mesh(Cluster):
 
 
 def run_in_mesh(
-    backend: str,
-    scenario: Callable[[Mesh], Coroutine[Any, Any, None]],
-    folder: Path | None = None,
-    genesis: Genesis = GENESIS,
+    backend: str, scenario: Callable[[Mesh], Coroutine[Any, Any, None]], genesis: Genesis = GENESIS
 ) -> None:
-    """Run `scenario` in virtual time. Without a `folder`, the nodes' stores are in memory."""
+    """Run `scenario` in virtual time, with the nodes' stores in memory."""
 
     async def main() -> None:
-        async with Mesh(backend, folder, genesis) as mesh:
+        async with Mesh(backend, None, genesis) as mesh:
             await scenario(mesh)
 
     run_in_virtual_time(main())

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 from msgspec.structs import replace
 
@@ -23,15 +21,9 @@ from tests.swarm.hostile.attacks import delay_replies
 
 
 async def test_full_inbox_refuses_records_until_it_drains(cluster: Cluster) -> None:
-    withholds = False
-
-    def link(sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
-        return None if withholds and sender == make_identity(2).id else 0.01
-
-    cluster.network.link = link
     node = await cluster.start(1)
     sender = await cluster.start(2, node)
-    withholds = True
+    cluster.network.link = lambda source, *_: None if source == sender.id else 0.01  # No delta arrives.
 
     async def push(seq: int) -> bool:
         record, _ = make_update(2, seq)

@@ -1,4 +1,4 @@
-"""Sealers seal in causal order and take turns. A race between them loses no update without a pin."""
+"""Sealers take turns. A race between them loses no update without a pin."""
 
 from __future__ import annotations
 
@@ -7,11 +7,10 @@ from collections.abc import Sequence
 import pytest
 
 from spikemesh.swarm.crdt import Record
-from spikemesh.swarm.crdt.moderation import AddSealer, Rollback
+from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger.pins import Review
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.sealer import MIN_INTERVAL_S, TURN_S
-from testbed.sealing import get_visible
 from tests.swarm.node.mesh import Mesh, each_backend
 
 LARGE_TAIL = 30
@@ -41,25 +40,6 @@ async def start_sealers(mesh: Mesh, count: int, **options: object) -> list[Node]
         await mesh.decide(AddSealer(node.id))
     await mesh.settle()
     return nodes
-
-
-@pytest.mark.long
-@each_backend
-async def test_updates_from_the_sealers_absence_are_sealed_in_causal_order(mesh: Mesh) -> None:
-    """Two members take turns, so each update builds on the previous one. The sealer gets them in any order."""
-    await mesh.join(1)
-    await mesh.join(2)
-    ids = []
-    for turn in range(10):
-        ids += [record.id for record in await mesh.publish(1 + turn % 2, 10)]
-        await mesh.settle(len(ids))
-    sealer = await mesh.join(0)
-    assert [*sealer.ledger.records.tail] != ids
-    await mesh.wait_until(lambda: not sealer.ledger.records.tail, timeout_s=60)
-    assert [record.id for record in sealer.ledger.manifest.history] == ids
-    await mesh.decide(Rollback(ids[45]))
-    await mesh.settle(45)
-    assert [*get_visible(sealer.ledger.records)] == ids[:45]
 
 
 async def test_automatic_manifests_are_rate_limited(mesh: Mesh) -> None:

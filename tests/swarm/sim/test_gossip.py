@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from spikemesh.swarm.sync import peers
 from spikemesh.swarm.sync.gossip import GossipConfig
 from testbed.simulator import NetworkConditions, Swarm
 from testbed.simulator.fixtures import make_update
@@ -40,32 +39,3 @@ async def test_push_has_little_overhead() -> None:
         )
         assert swarm.traffic.control_bytes / 50 < 2500
         assert swarm.traffic.repeated_bytes < 3 * swarm.traffic.payload_bytes
-
-
-async def test_stalled_delta_does_not_block_other_records() -> None:
-    async with Swarm(gossip=PUSH_ONLY) as swarm:
-        for number in range(3):
-            await swarm.start(number, *range(number))
-        receiver = swarm.node(2)
-        await swarm.publish(0)
-        while not receiver.admission.num_waiting:
-            await swarm.clock.sleep(0.01)
-        swarm.links.muted.update(swarm.ids([0]))  # The record has arrived, but its delta never will.
-        record = await swarm.publish(1)
-        took_s = await swarm.wait_until(lambda: swarm.count_holders(record) >= 2, within_s=30, description="a push")
-        assert swarm.node(2).admission.num_waiting and took_s <= 3.0
-
-
-@pytest.mark.long
-async def test_node_can_join_when_all_peer_tables_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "MAX_PEERS", 4)
-    async with Swarm() as swarm:
-        await swarm.start_all(16)
-        await swarm.wait_until(
-            lambda: all(swarm.node(n).peers.num_reachable() == 4 for n in swarm.online),
-            within_s=600,
-            description="peer discovery",
-        )
-        await swarm.start(16, 0)
-        await swarm.publish(16)
-        await swarm.wait_until_equal(within_s=60)

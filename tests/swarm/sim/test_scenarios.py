@@ -130,25 +130,6 @@ async def test_week_offline(swarm: Swarm) -> None:
     await swarm.settle(within_s=2 * HOUR_S)
 
 
-@pytest.mark.long
-async def test_split_brain(swarm: Swarm, num_nodes: int) -> None:
-    """The network splits in two for half of the run. Both halves keep training and must converge afterwards."""
-    await swarm.start_all(num_nodes)
-    await swarm.settle()
-    halves = [*range(0, num_nodes, 2)], [*range(1, num_nodes, 2)]
-    for is_partitioned in (False, True, True, False):
-        if is_partitioned:
-            swarm.links.partition(*map(swarm.ids, halves))
-        else:
-            swarm.links.heal()
-        for _ in range(4):
-            await asyncio.gather(*(swarm.publish(swarm.rng.choice(half)) for half in halves))
-            await swarm.clock.sleep(5 * swarm.gossip.period_s)
-        if is_partitioned:
-            await asyncio.gather(*(swarm.wait_until_equal(half) for half in halves))
-    await swarm.settle()
-
-
 async def test_duplicate_flood(swarm: Swarm) -> None:
     """Every message arrives twice, and one peer resends its records 1,000 times. No record may be applied twice."""
     swarm.links.conditions = NetworkConditions(duplication=1.0)

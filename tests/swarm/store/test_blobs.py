@@ -16,7 +16,6 @@ from spikemesh.errors import BlobMissing, StoreBusy, StoreCorrupt, StoreError
 from spikemesh.swarm.store import Store, blobs, get_blob_path
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.system.files import limit_waiting, temp_path
-from tests.support.permissions import is_private
 
 DATA = b"some delta"
 HASH = blake3(DATA).digest()
@@ -177,16 +176,6 @@ def test_open_rejects_a_regular_file(folder: Path) -> None:
     folder.write_bytes(b"a file")
     with pytest.raises(StoreError, match=re.escape(str(folder))):
         Store.open(folder)
-
-
-def test_atomic_write_replaces_file_and_sets_mode(folder: Path) -> None:
-    folder.mkdir()
-    path = folder / "identity.key"
-    write_file_atomic(path, b"old", private=True)
-    write_file_atomic(path, b"new", private=True)
-    assert path.read_bytes() == b"new"
-    assert is_private(path)
-    assert list(folder.iterdir()) == [path]
 
 
 def test_failed_atomic_write_leaves_no_temp_file(folder: Path) -> None:

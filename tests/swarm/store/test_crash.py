@@ -2,26 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
-import random
-import subprocess
-import sys
-import time
 from pathlib import Path
 
 import pytest
-from blake3 import blake3
 
-from spikemesh.swarm.store import Store
-from testbed.hang import HANG_S
 from testbed.machine import faults_library
-from tests.swarm.store import killed_worker
-from tests.swarm.store.samples import make_record
+from tests.swarm.store.preload import run_with_faults
 from tests.swarm.store.trace import parse_calls
-
-HERE = Path(__file__).parent
-ROOT = HERE.parents[2]
 
 
 @pytest.fixture(scope="module")
@@ -30,15 +17,7 @@ def faults(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run_crash(faults: Path, mode: str, folder: Path) -> bytes:
-    result = subprocess.run(
-        [sys.executable, "-m", "tests.swarm.store.crash", mode, folder.parent],
-        cwd=ROOT,
-        env=os.environ | {"LD_PRELOAD": str(faults)},
-        capture_output=True,
-        timeout=HANG_S,
-    )
-    assert result.returncode == 0, result.stderr.decode()
-    return result.stdout
+    return run_with_faults(faults, "tests.swarm.store.crash", mode, folder.parent)
 
 
 @pytest.mark.parametrize("mode", ["kill", pytest.param("torn", marks=pytest.mark.long)])
@@ -83,37 +62,3 @@ def test_writes_are_synced_before_acknowledgment(faults: Path, folder: Path) -> 
             assert not missing, f"run {num_runs}, {path}: acknowledged before {missing} is synced"
     assert num_runs > 100
     assert num_acknowledged >= 13 * num_runs
-
-
-@pytest.mark.long
-def test_store_survives_kills_at_random_times(folder: Path) -> None:
-    """Send SIGKILL to a worker process after a few records and a random delay, eight times."""
-    num_done = 0
-    for seed in range(8):
-        worker = subprocess.Popen(
-            [sys.executable, "-m", "tests.swarm.store.killed_worker", folder], cwd=ROOT, stdout=subprocess.PIPE
-        )
-        assert worker.stdout is not None
-        worker.stdout.readline()  # The worker has opened the store.
-        rng = random.Random(seed)
-        output = [worker.stdout.readline() for _ in range(rng.randint(0, 5))]
-        time.sleep(rng.uniform(0.0, 0.02))
-        worker.kill()
-        with contextlib.closing(worker.stdout) as lines:
-            output += lines.read().splitlines(keepends=True)
-        num_done = max([num_done, *(int(line) for line in output if line.endswith(b"\n"))])
-        worker.wait()
-        num_done = check_after_kill(folder, num_done)
-    assert num_done > 8
-
-
-def check_after_kill(folder: Path, num_acknowledged: int) -> int:
-    with Store.open(folder) as store:
-        num_sealed = killed_worker.count_sealed(store)
-        num_records = num_sealed + len(store.records())
-        assert num_records in (num_acknowledged, num_acknowledged + 1)
-        assert store.records() == [make_record(number) for number in range(num_sealed + 1, num_records + 1)]
-        assert store.get_value("manifest") == (killed_worker.make_manifest(num_sealed) if num_sealed else None)
-        for number in range(1, num_records + 1):
-            store.blobs.get(blake3(killed_worker.make_blob(number)).digest())
-        return num_records

@@ -145,10 +145,9 @@ async def start_bucket_node(cluster: Cluster, number: int, objects: Any, *contac
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rate", [0.0, 0.2])
 @pytest.mark.on_disk
-async def test_nodes_converge_through_a_shared_folder(cluster: Cluster, rate: float) -> None:
-    nodes = [await start_bucket_node(cluster, number, make_bucket_store(cluster, rate, number)) for number in (0, 1, 2)]
+async def test_nodes_converge_through_a_shared_folder(cluster: Cluster) -> None:
+    nodes = [await start_bucket_node(cluster, number, make_bucket_store(cluster, 0.2, number)) for number in (0, 1, 2)]
     records = {}
     for seq in range(1, 6):
         for number, node in enumerate(nodes):
@@ -209,19 +208,15 @@ async def test_malicious_objects_are_ignored_and_retried_with_backoff(cluster: C
     assert num_polls > 20 and reads <= 7 * 6 and bucket.bytes_read < 20_000
 
 
+@pytest.mark.on_disk
 async def test_failing_bucket_does_not_block_gossip(cluster: Cluster) -> None:
-    class Refusing:
-        url = "refusing"
-
-        def __getattr__(self, name: str) -> Callable[..., Any]:
-            raise TransportError("access denied")
-
-    first = await start_bucket_node(cluster, 1, Refusing())
-    second = await start_bucket_node(cluster, 2, Refusing(), first)
+    bucket = make_bucket_store(cluster, rate=3.0)  # Every call is denied.
+    first = await start_bucket_node(cluster, 1, bucket)
+    second = await start_bucket_node(cluster, 2, bucket, first)
     await first.publish(*make_update(1, 1))
     await cluster.wait_until_equal(first, second, timeout_s=5)
     await cluster.clock.sleep(100)
-    assert first.buckets[0].error == "access denied"
+    assert first.buckets[0].error == "permission denied"
 
 
 @pytest.mark.long

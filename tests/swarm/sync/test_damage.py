@@ -21,7 +21,7 @@ from spikemesh.swarm.store.blobs import get_blob_path
 from spikemesh.swarm.sync import repair
 from testbed.deltas import Delta
 from testbed.simulator.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_update, peer_id
-from tests.swarm.node.mesh import Mesh, each_backend, run_in_mesh
+from tests.swarm.node.mesh import Mesh, each_backend
 
 pytestmark = pytest.mark.on_disk
 
@@ -183,12 +183,10 @@ async def test_lost_database_is_rebuilt_with_its_decisions_or_not_at_all(
     assert set(folder.glob("blobs/*/*")) == files
 
 
-def test_node_that_lost_both_copies_of_its_manifest_deletes_nothing(tmp_path: Path) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await start_two_nodes(mesh)
-        damage_file(mesh, 0, mesh.nodes[0].ledger.manifest.signed.id)
-
-    run_in_mesh("gossip", scenario, tmp_path)
+async def test_node_that_lost_both_copies_of_its_manifest_deletes_nothing(mesh: Mesh, tmp_path: Path) -> None:
+    await start_two_nodes(mesh)
+    damage_file(mesh, 0, mesh.nodes[0].ledger.manifest.signed.id)
+    await mesh.stop(0)
     (tmp_path / "node-0" / "node.sqlite").unlink()
     with Store.open(tmp_path / "node-0") as store:
         num_blobs = len(list(store.blobs.hashes()))
@@ -214,28 +212,21 @@ async def test_running_node_survives_a_damaged_file(mesh: Mesh, kind: str, numbe
 
 
 @pytest.mark.long
-@each_backend
 @pytest.mark.parametrize("kind", ["chunk", "page", "tail delta"])
-def test_joining_node_gets_an_intact_copy_of_a_damaged_blob(tmp_path: Path, backend: str, kind: str) -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.join(0)
-        await mesh.publish(0, 50, delta=make_update(0, 1)[1])
-        await mesh.seal()
-        await mesh.publish(0)
-        await mesh.join(1)
-        await mesh.settle(51)
-        digest = find_blob(mesh.nodes[0], kind)
-        if backend == "bucket":
-            name = f"blobs/{digest.hex()}"
-            mesh.bucket.put(name, flip_first_bit(mesh.bucket.objects[name]))
-        else:
-            damage_file(mesh, 0, digest)
-        mesh.is_withheld = lambda digest: digest == find_blob(mesh.nodes[0], "sealed delta")
-        joiner = await mesh.join(2)
-        await mesh.settle(51)
-        assert joiner.ledger.sums.read_blob(digest) and joiner.admission.num_rejected == 0
-
-    run_in_mesh(backend, scenario, None if backend == "bucket" else tmp_path)
+async def test_joining_node_gets_an_intact_copy_of_a_damaged_blob(mesh: Mesh, kind: str) -> None:
+    """`test_bucket_damage.py` does the same with a bucket."""
+    sealer = await mesh.join(0)
+    await mesh.publish(0, 50, delta=make_update(0, 1)[1])
+    await mesh.seal()
+    await mesh.publish(0)
+    await mesh.join(1)
+    await mesh.settle(51)
+    digest = find_blob(sealer, kind)
+    damage_file(mesh, 0, digest)
+    mesh.is_withheld = lambda digest: digest == find_blob(sealer, "sealed delta")
+    joiner = await mesh.join(2)
+    await mesh.settle(51)
+    assert joiner.ledger.sums.read_blob(digest) and joiner.admission.num_rejected == 0
 
 
 @pytest.mark.parametrize("has_damaged_disk", [False, True], ids=["peer is intact", "peer has a damaged chunk"])

@@ -10,12 +10,12 @@ import pytest
 from spikemesh.swarm.codec import Refusal, decode_message, encode_message
 from spikemesh.swarm.crdt import make_push
 from spikemesh.swarm.events import EventBus
-from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.peers import MAX_PEERS, PeerTable
 from spikemesh.swarm.transport import PeerAddress
 from testbed.simulator.cluster import Cluster, get_digests
-from testbed.simulator.fixtures import make_identity, make_update
+from testbed.simulator.fixtures import make_update
+from tests.swarm.node.mesh import Mesh
 from tests.swarm.node.test_events import FakeClock
 
 
@@ -89,26 +89,17 @@ def test_redial_rate_follows_the_fraction_of_lost_peers() -> None:
 
 
 @pytest.mark.long
-async def test_nodes_converge_within_three_periods_after_a_long_partition(cluster: Cluster) -> None:
-    cut = False
-
-    def link(sender: bytes, receiver: bytes, rng: random.Random) -> float | None:
-        left = {make_identity(1).id, make_identity(2).id}
-        return None if cut and (sender in left) != (receiver in left) else 0.05
-
-    cluster.network.link = link
-    nodes: list[Node] = []
-    for number in range(1, 6):
-        nodes.append(await cluster.start(number, *nodes[:1]))
-    await cluster.wait_until(lambda: all(node.peers.num_reachable() == 4 for node in nodes), timeout_s=120)
+async def test_nodes_converge_within_three_periods_after_a_long_partition(mesh: Mesh) -> None:
+    nodes = [await mesh.join(number) for number in range(1, 6)]
+    await mesh.wait_until(lambda: all(node.peers.num_reachable() == 4 for node in nodes), timeout_s=120)
     for seq, duration_s in enumerate((600, 90, 90), 1):  # The time between retries peaks within 90 s.
-        cut = True
+        mesh.split(1, 2)
         for number, node in enumerate(nodes, 1):
             await node.publish(*make_update(number, seq))
-        await cluster.clock.sleep(duration_s)
-        assert get_digests(nodes[0]) != get_digests(nodes[2])
-        cut = False
-        await cluster.wait_until_equal(*nodes, timeout_s=3 * GossipConfig().period_s)
+        await mesh.clock.sleep(duration_s)
+        assert get_digests(nodes[0]) == get_digests(nodes[1]) != get_digests(nodes[2])
+        mesh.split()
+        await mesh.wait_until_equal(*nodes, timeout_s=3 * GossipConfig().period_s)
 
 
 async def test_busy_peer_stays_reachable(cluster: Cluster) -> None:

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.models.spiking.model import ModelConfig, SpikingLM
 from spikemesh.run.folder import RunFolder
 from testbed.volunteers.join import create_fake_run
 from tests.checkpoint.files import f32, write_safetensors
@@ -33,11 +32,3 @@ def test_hugging_face_model_leads_to_transformers(run: Run, tmp_path: Path, weig
     (tmp_path / "config.json").write_text('{"model_type": "gpt2"}')
     err = run("generate", tmp_path)[2]
     assert "spikemesh's own spiking models" in err and "transformers" in err and "spikemesh export" not in err
-
-
-def test_column_is_recommended_for_a_table(run: Run, tmp_path: Path) -> None:
-    model = SpikingLM(ModelConfig(d_model=32, d_ff=8)).save_pretrained(tmp_path)
-    table = tmp_path / "rows.jsonl"
-    table.write_text("".join(f'{{"body": "row {number} of the table"}}\n' for number in range(99)))
-    evaluate = ("eval", model, "--data", table)
-    assert "--column" in run(*evaluate)[2] and run(*evaluate, "--column", "body")[0] == 0

@@ -52,6 +52,7 @@ def new_run(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
         (("join", "RUN", "--set", "threads=100000"), "got 100000"),
         (("join", "RUN", "--set", "name=a", "--name", "b"), "not both"),
         (("join", "RUN", "--bind", ""), "expected ip:port"),
+        (("join", "RUN", "--bucket", "s3://key:secret@name/run"), "Do not put credentials"),
         (("join", "RUN", "--data", SPECIAL_FILE), f"{SPECIAL_FILE} is {SPECIAL_TYPE}"),
         (("join", "RUN", "--data", ""), "Is a shell variable unset?"),
         (("init", "new", "--data", SPECIAL_FILE), f"{SPECIAL_FILE} is {SPECIAL_TYPE}"),
@@ -205,14 +206,6 @@ def test_dataset_is_validated_before_connecting_or_writing(
         assert code == 8 and message in err and not (tmp_path / "node").exists()
 
 
-@pytest.mark.long
-def test_loading_dataset_imports_no_torch() -> None:
-    code = (
-        "import sys; from spikemesh.lm.data import Corpus; Corpus.load(sys.argv[1]); sys.exit('torch' in sys.modules)"
-    )
-    assert subprocess.run([sys.executable, "-c", code, __file__], timeout=HANG_S).returncode == 0
-
-
 def test_founder_trains_on_calibration_dataset(tmp_path: Path, run: Run) -> None:
     text = tmp_path / f"my text {ODD_LETTER}"
     text.write_text("words of my own, again and again\n" * 400)
@@ -275,12 +268,6 @@ def test_folder_with_other_files_is_refused(run: Run, text: Path, tmp_path: Path
 def test_folder_option_is_not_ignored(new_run: RunFolder, tmp_path: Path) -> None:
     with pytest.raises(TicketError, match=r"applies only to a ticket.*--folder"):
         prepare_join(new_run.path, tmp_path / "other", {"train": False}, prepare_training, model=LANGUAGE_MODEL)
-
-
-def test_error_names_invalid_preset_file(run: Run, tmp_path: Path) -> None:
-    (preset := tmp_path / "mine.toml").write_text('[model]\nd_model = "wide"')
-    code, _, err = run("init", tmp_path / "run", "--preset", preset)
-    assert code == 2 and f"{preset}: d_model" in err
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Tests with nodes that communicate only through a bucket."""
+"""Tests with nodes that communicate only through an S3 bucket. `test_membership.py` uses a shared folder."""
 
 from __future__ import annotations
 
@@ -18,11 +18,8 @@ from tests.ui.cli.conftest import Run
 pytestmark = pytest.mark.long
 
 
-@pytest.fixture(params=["folder", "s3"])
-def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    if request.param == "folder":
-        yield str(tmp_path / "shared")
-        return
+@pytest.fixture
+def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     monkeypatch.setattr(startup, "REMOTE_POLLING", startup.SHARED_FOLDER_POLLING)
     with s3_server() as endpoint:
         use_s3(monkeypatch, endpoint)
@@ -45,9 +42,7 @@ def test_two_nodes_converge_through_bucket(bucket: str, tmp_path: Path, text: Pa
     options = ("--preset", "tiny", "--tokens", "1B", "--data", text, "--bucket", bucket)
     assert run("init", tmp_path / "one", *options)[0] == 0
     ticket = run("ticket", tmp_path / "one")[1].strip()
-    # A local path is only valid on one machine, so the ticket does not include it.
-    buckets = [] if bucket.startswith("s3://") else [bucket]
-    with spikemesh.join(ticket, tmp_path / "two", data=text, buckets=buckets, **LOOPBACK) as second:
+    with spikemesh.join(ticket, tmp_path / "two", data=text, **LOOPBACK) as second:
         contribute_and_pause(second)  # The bucket is enough to join before the founder starts.
         with spikemesh.join(tmp_path / "one", **LOOPBACK) as first:
             contribute_and_pause(first)
@@ -59,13 +54,3 @@ def test_two_nodes_converge_through_bucket(bucket: str, tmp_path: Path, text: Pa
         assert statistics.buckets[0].error is None and statistics.buckets[0].num_downloaded > 0
         assert statistics.buckets[0].url.startswith(bucket)
     assert bucket not in ticket and RunFolder(tmp_path / "two").read_config().bucket == (bucket,)
-
-
-def test_bucket_without_the_run_is_reported(tmp_path: Path, text: Path, run: Run) -> None:
-    assert run("init", tmp_path / "one", "--preset", "tiny", "--data", text, "--bucket", tmp_path / "shared")[0] == 0
-    join = ("join", run("ticket", tmp_path / "one")[1].strip(), "--data", text, "--bind", "127.0.0.1:0")
-    code, _, err = run(*join, "--folder", tmp_path / "two", "--bucket", tmp_path / "empty")
-    assert code == 4, err
-    code, _, err = run(*join, "--folder", tmp_path / "three", "--bucket", "s3://key:secret@name/run")
-    assert code == 2 and "Do not put credentials" in err
-    assert not (tmp_path / "three").exists()

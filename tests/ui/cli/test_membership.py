@@ -20,7 +20,7 @@ from spikemesh.errors import SpikemeshError, StoreFull
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import JoinPlan, run_node
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE, get_admin_key_path
-from spikemesh.run.merged_weights import read_merged_weights, read_records
+from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.announcer import describe_progress
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.events import Listener
@@ -29,6 +29,7 @@ from testbed.hang import HANG_S, POLL_S, wait_until
 from testbed.machine import IS_WINDOWS
 from testbed.simulator.fixtures import make_delta, make_entry, make_pool_update, peer_id
 from testbed.volunteers.join import create_fake_run
+from tests.run.admin.group import get_digest
 from tests.run.moderated import (
     LOOPBACK,
     add_update,
@@ -50,10 +51,6 @@ def keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Give each test its own folder of admin keys."""
     monkeypatch.setenv(ADMIN_KEYS_VARIABLE, str(tmp_path / "keys"))
     return tmp_path / "keys"
-
-
-def get_digest(run: spikemesh.Run) -> bytes:
-    return read_merged_weights(run.path).digest
 
 
 def get_role(run: spikemesh.Run) -> str | None:

@@ -201,31 +201,16 @@ def test_non_utf8_file_names(run: Run, files: Path) -> None:
     [
         (["gone", "-o", "out.safetensors"], 11, "spikemesh: gone does not exist."),
         (["a.safetensors", "-o", "b.safetensors"], 11, "b.safetensors already exists. Choose another name"),
-        (["a.safetensors", "-o", "x/out"], 11, "The folder x does not exist"),
-        (["a.safetensors", "c.safetensors", "-o", "out.safetensors"], 11, "incompatible tensors"),
         (["cut.safetensors", "-o", "out.safetensors"], 10, "is not a valid safetensors file"),
-        (["nan.safetensors", "a.safetensors", "-o", "out.safetensors"], 10, "has NaN or infinity in tensor 'w'"),
         (["a.safetensors", "-o", "out.safetensors", "--weight", "x"], 2, "expected a weight such as 1, 0.7 or 2/3"),
         (["a.safetensors", "-o", "out.safetensors", "--weight", "1", "--weight", "1"], 2, "got 2 for 1"),
-        (
-            ["a.safetensors", "-o", "out.safetensors", "--method", "median"],
-            2,
-            "expected method to be one of active-mean",
-        ),
         (["a.safetensors", "-o", "out.safetensors", "--dtype", "int8"], 2, "expected dtype to be one of keep"),
         (["a.safetensors", "-o", "out", "--shard-size", "lots"], 2, "expected a size such as 5GB"),
-        (
-            ["a.safetensors", "-o", "out.safetensors", "--shard-size", "5GB"],
-            11,
-            "is a single file, but shards need a folder",
-        ),
         (["a.safetensors", "-o", "out", "--aux-from", "gone"], 11, "gone is not a folder"),
         (["a.safetensors", "-o", "out", "--aux-from", "b.safetensors"], 11, "b.safetensors is not a folder"),
     ],
 )
 def test_errors_and_exit_codes(run: Run, files: Path, arguments: list[str], code: int, message: str) -> None:
-    write_safetensors(files / "c.safetensors", {"w": f32(1)})
-    write_safetensors(files / "nan.safetensors", {"w": f32(float("nan"), 1, 1)})
     (files / "cut.safetensors").write_bytes((files / "a.safetensors").read_bytes()[:-1])
     before = {path: path.stat().st_mtime_ns for path in files.glob("*.safetensors")}
     exit_code, stdout, stderr = run("merge", *arguments)

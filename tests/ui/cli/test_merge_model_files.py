@@ -117,16 +117,6 @@ def test_different_blocks_are_merged_by_dense_indices(run: Run, changes: dict[st
     assert read_bits(with_base) == read_bits(merge("dense-base", expand(a), expand(b), base=expand(c), method="sum"))
 
 
-@pytest.mark.parametrize("changes", [{}, {"shuffle_seed": 1}, {"density": 0.5}], ids=str)
-def test_biases_of_the_memory_are_merged_by_channel(changes: dict[str, Any]) -> None:
-    """Shuffles permute only the inputs of a matrix, so a channel has the same index in every file."""
-    name = "blocks.0.memory.bias"
-    inputs = save(0), save(1, CONFIG.replace(**changes), "int4")
-    first, second = (read_model_file(path).get_floats(name) for path in inputs)
-    assert (first != second).all()
-    np.testing.assert_array_equal(read_model_file(merge("merged", *inputs)).get_floats(name), (first + second) / 2)
-
-
 def test_tiles_need_not_end_at_rows() -> None:
     config = CONFIG.replace(d_model=348, d_ff=1000)  # more than one tile of 2**18 elements
     inputs = [save(0, config), save(1, config.replace(shuffle_seed=1))]

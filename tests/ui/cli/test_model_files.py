@@ -53,6 +53,7 @@ def test_generate_reads_a_model_file(run: Run, parents: list[Path]) -> None:
     result = json.loads(out)
     assert (result["prompt"], result["text"]) == ("class ", expected.decode())
     assert result["bytes_per_second"] > 0 and result["tokens_per_second"] > 0
+    assert json.loads(run("generate", parents[0], "--length", "5", "--json")[1])["prompt"] == ""
     code, out, _ = run("generate", parents[0], "--prompt", "class ", "--length", "30", "--seed", "3")
     assert "e" not in run("generate", "--prompt", "A", "--top-k", "5", "--stop", "e")[1]
     assert (code, out) == (0, "class " + expected.decode(errors="replace") + "\n")

@@ -86,29 +86,29 @@ def type_answer(monkeypatch: pytest.MonkeyPatch, answer: str) -> None:
 # Inspecting
 
 
-def test_members_lists_who_contributes_what(poisoned: PoisonedRun, run: Run) -> None:
-    result = run_json(run, "admin", "members", poisoned.path)
-    assert result == to_json(spikemesh.open(poisoned.path).members())
+def test_members_lists_who_contributes_what(stopped: PoisonedRun, run: Run) -> None:
+    result = run_json(run, "admin", "members", stopped.path)
+    assert result == to_json(spikemesh.open(stopped.path).members())
     assert [(m["name"], m["role"], m["invite"], m["num_updates"], m["num_tokens"]) for m in result["members"]] == [
         ("founder", "sealer", "default", 2, 2 * 4 * 4 * 32),
         ("laptop", "member", "alice", 1, 100),
         ("", "member", "alice", 1, 20),
         ("[/red]bob", "member", "default", 1, 3),
     ]
-    code, out, _ = run("admin", "members", poisoned.path)
+    code, out, _ = run("admin", "members", stopped.path)
     assert code == 0 and "active invites: default, alice" in out and all(key[:10] in out for key in KEYS.values())
     assert f"sealers: {result['members'][0]['key'][:10]}\n" in out
 
 
-def test_log_lists_updates_and_marks_unverified_losses(poisoned: PoisonedRun, run: Run) -> None:
-    entries = run_json(run, "admin", "log", poisoned.path)
-    assert entries == to_json(spikemesh.open(poisoned.path).log())
-    assert tuple(entry["id"] for entry in entries) == poisoned.ids
+def test_log_lists_updates_and_marks_unverified_losses(stopped: PoisonedRun, run: Run) -> None:
+    entries = run_json(run, "admin", "log", stopped.path)
+    assert entries == to_json(spikemesh.open(stopped.path).log())
+    assert tuple(entry["id"] for entry in entries) == stopped.ids
     assert [entry["worker"] for entry in entries[2:]] == [*KEYS.values()]
     assert entries[0]["loss_change_nats"] < 0 < entries[0]["time_s"] and entries[0]["num_bytes"] > 0
-    assert run_json(run, "admin", "log", poisoned.path, "-n", "2") == entries[-2:]
-    code, out, _ = run("admin", "log", poisoned.path)
-    row = next(line for line in out.splitlines() if line.startswith(poisoned.poison[:10]))
+    assert run_json(run, "admin", "log", stopped.path, "-n", "2") == entries[-2:]
+    code, out, _ = run("admin", "log", stopped.path)
+    row = next(line for line in out.splitlines() if line.startswith(stopped.poison[:10]))
     assert code == 0 and "alice" in row and "-0.721*" in row and "* as reported by the worker" in out
 
 

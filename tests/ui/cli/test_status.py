@@ -30,7 +30,7 @@ from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.units import BITS_PER_BYTE
 from testbed.hang import HANG_S
 from tests.ui.cli.conftest import Run
-from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
+from tests.ui.demo.statistics import EQUAL, make_statistics, make_troubled_sealing
 
 DAY_S = 86_400.0
 AUTHOR = "ab" * 32
@@ -117,6 +117,7 @@ def test_output_wraps_without_truncation(
     text = "".join(line[15:].replace(" ", "") for line in rows)
     for expected in (
         "0" * 64,
+        EQUAL,
         "b" * 90 + ":7recordsuploaded,8downloaded;gone",
         "d" * 90 + "(1.00MB",
         "2.00epochs",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import signal
 import subprocess
@@ -15,8 +14,10 @@ import pytest
 from spikemesh import join
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.swarm.codec import encode_ticket
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
+from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from testbed import hang
 from testbed.hang import HANG_S
@@ -30,9 +31,9 @@ from tests.ui.cli.conftest import Run
 pytestmark = pytest.mark.long
 
 
-def spikemesh(*arguments: str, **options: object) -> subprocess.CompletedProcess[str]:
+def spikemesh(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "spikemesh", *arguments]
-    return subprocess.run(command, capture_output=True, encoding="utf-8", timeout=HANG_S, **options)  # type: ignore[call-overload, no-any-return]
+    return subprocess.run(command, capture_output=True, encoding="utf-8", timeout=HANG_S)
 
 
 def make_worker(root: Path, number: int, text: Path) -> ControlledVolunteer:
@@ -92,20 +93,6 @@ def test_models_are_identical_after_kill_and_late_join(finished_run: Path) -> No
     assert len(logs) == 4 and not any("withheld" in log for log in logs)
 
 
-def test_status_and_generate_print_text_and_json(finished_run: Path, tmp_path: Path, run: Run) -> None:
-    folder = finished_run / "node-1"
-    file = tmp_path / "model.safetensors"
-    status = json.loads(run("status", folder, "--json")[1])
-    assert status["worker"]["state"] == "done" and len(status["digest"]) == 64
-    assert status["digest"] in run("status", folder)[1]
-    options = ("--prompt", "def ", "--length", "40")
-    sample = spikemesh("generate", str(folder), *options).stdout
-    assert sample.startswith("def ") and run("generate", folder, *options)[1] == sample
-    assert run("export", folder, "-o", file)[0] == 0
-    assert run("generate", file, *options)[1] == sample
-    assert json.loads(run("generate", folder, "--length", "5", "--json")[1])["prompt"] == ""
-
-
 def test_join_resumes_after_ctrl_c_and_exits_with_code_0(finished_run: Path, tmp_path: Path, text: Path) -> None:
     """The fixture has stopped this node with SIGINT too. The copy forgets its peers, or it would wait for them."""
     shutil.copytree(finished_run / "node-2", tmp_path / "node", ignore=shutil.ignore_patterns("peers.json"))
@@ -137,9 +124,6 @@ def test_invalid_ticket_is_reported(tmp_path: Path, run: Run) -> None:
 
 
 def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> None:
-    from spikemesh.swarm.codec import encode_ticket
-    from spikemesh.swarm.transport import PeerAddress
-
     gone = PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=("127.0.0.1:9",))
     ticket = encode_ticket(RunFolder(finished_run / "node-0").read_run_id(), [gone])
     result = spikemesh("join", ticket, "--folder", str(tmp_path / "node"), "--bind", "127.0.0.1:0", "--no-train")

@@ -13,13 +13,12 @@ from typing import Any
 from unittest import mock
 
 import pytest
-import torch
 import yaml
 from markdown_it import MarkdownIt
 from safetensors.torch import load_file, save_file
 
 import spikemesh
-from spikemesh.errors import CheckpointError, ModelMismatch, StoreFull
+from spikemesh.errors import CheckpointError, StoreFull
 from spikemesh.lm.data.listing import DataFile, Hub, Listing
 from spikemesh.lm.dataset import ReplacedDataset, encode_replaced_dataset
 from spikemesh.models.loading import SavedModel
@@ -224,17 +223,3 @@ def test_bad_options_write_nothing(
     monkeypatch.chdir(tmp_path)
     code, _, error = run("export", source, *options.split())
     assert code != 0 and message in error and not any(tmp_path.iterdir())
-
-
-def test_attached_model_is_refused(run: Run, tmp_path: Path) -> None:
-    model = torch.nn.Linear(4, 4)
-    folder = tmp_path / "run"
-    out = tmp_path / "out"
-    options = {"bind": "127.0.0.1:0"}
-    with spikemesh.attach(model, torch.optim.AdamW(model.parameters()), folder, options=options):
-        pass
-    code, _, error = run("export", folder, "-o", out, "--format", "hf")
-    assert code == 2 and "spikemesh.attach" in error
-    with pytest.raises(ModelMismatch, match=r"spikemesh\.attach"):
-        spikemesh.export_hf(folder, out)
-    assert not out.exists()

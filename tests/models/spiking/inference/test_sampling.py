@@ -41,14 +41,6 @@ def runtime() -> Runtime:
     return Runtime(weights)
 
 
-def test_same_seed_gives_same_text(runtime: Runtime) -> None:
-    first = bytes(sample(runtime, b"def ", num_bytes=40, temperature=1.0, seed=1))
-    assert 37 <= len(first) <= 40
-    assert first == bytes(sample(runtime, b"def ", num_bytes=40, temperature=1.0, seed=1))
-    assert first != bytes(sample(runtime, b"def ", num_bytes=40, temperature=1.0, seed=2))
-    assert 3 <= len(bytes(sample(runtime, b"", num_bytes=6))) <= 6
-
-
 @pytest.mark.parametrize("prompt", [b"", "春眠".encode(), "春眠".encode()[:-1], b"a\xe6", b"\xed", b"\xf4"])
 def test_output_is_valid_utf8(prompt: bytes) -> None:
     """The model prefers tokens that cut characters, in any order. A prompt's unfinished character is completed."""

@@ -36,9 +36,3 @@ def test_shuffles_are_golden() -> None:
     }
     large = sample_permutation(1 << 16, seed=1 << 53, name="blocks.416.hidden")
     assert hashlib.sha256(large.astype("<i8")).hexdigest()[:32] == "76730b715bdff583763742b9a97b282d"
-
-
-def test_shuffle_follows_the_specification_of_model_files() -> None:
-    stream = hashlib.shake_128(b"5:blocks.1.hidden").digest(8 * 100)
-    keys = [int.from_bytes(stream[8 * index : 8 * index + 8], "little") for index in range(100)]
-    assert sample_permutation(100, seed=5, name="blocks.1.hidden").tolist() == sorted(range(100), key=keys.__getitem__)

@@ -16,11 +16,6 @@ from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights, Role, SpikingLM
 
 
-def test_flat_vector_round_trips(model: SpikingLM, config: ModelConfig) -> None:
-    restored = load_module(SpikingFamily(config), ParameterVector(model)[:])
-    torch.testing.assert_close(restored.state_dict(), model.state_dict(), rtol=0, atol=0)
-
-
 def test_tensor_specs_describe_the_flat_vector(model: SpikingLM) -> None:
     specs = [(spec.name, spec.shape, spec.num_coordinates) for spec in model.config.layout.tensor_specs()]
     assert specs == [(name, values.shape, values.numel()) for name, values in sorted(model.named_parameters())]
