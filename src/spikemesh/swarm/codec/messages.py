@@ -318,6 +318,9 @@ def decode_message(data: bytes) -> Message:
                 check_peer(peer)
             if message.address is not None:
                 check_peer(message.address)
+        case Receipt():
+            for peer in message.other_sealers:
+                check_peer(peer)
         case BlobPart() if len(message.data) > message.total_bytes:
             raise InvalidData(f"a part of {len(message.data)} bytes exceeds its {message.total_bytes}-byte blob")
 
