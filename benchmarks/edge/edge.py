@@ -1,6 +1,5 @@
 """Measure the C runtime and the shipped model.
 
-    bandwidth   Compare the weight bytes that `1b` reads per second with one core's sequential read bandwidth.
     shipped     Measure the shipped model's loss, size, memory and speed.
     fuzzing     Feed the runtime a million mutated model files, under AddressSanitizer and UBSan.
 
@@ -18,18 +17,11 @@ import torch
 from benchmarks import ROOT
 from benchmarks.common.corpora import Stories
 from benchmarks.common.report import Report
-from benchmarks.edge.parts.bandwidth import report_bandwidth
 from benchmarks.edge.parts.fuzzing import report_fuzzing
 from benchmarks.edge.parts.shipped import report_shipped
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE
 
 FOLDER = ROOT / "build" / "edge"
-
-
-def run_bandwidth(report: Report) -> None:
-    arguments = report.arguments
-    text = b"\n\n".join(Stories(arguments.stories).read("test"))
-    report_bandwidth(report, text, FOLDER, num_turns=arguments.turns)
 
 
 def run_shipped(report: Report) -> None:
@@ -39,7 +31,6 @@ def run_shipped(report: Report) -> None:
 
 
 PARTS = {
-    "bandwidth": run_bandwidth,
     "shipped": run_shipped,
     "fuzzing": report_fuzzing,
 }

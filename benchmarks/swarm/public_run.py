@@ -4,12 +4,10 @@ The parts are:
 
     attacks      the speedup of 16 emulated guests while 16 further keys attack (an hour)
     majority     the same with 64 attacking keys, for the three worst attacks (25 minutes)
-    honest_work  the share of honest tokens that sealers use where screening is hardest (20 minutes)
-    relaying     the lag and the traffic of 200 guests of `10b`, and how long a newcomer takes (simulated)
     one_pc       one sealer on a home line with `1b`: 50 guests, a crowd of 200, a flood, a slow line (simulated)
 
-The first three need the books, and `honest_work` also needs the stories. They cache each run in
-benchmarks/results/public_run. The benchmark `speedup` measures how much honest guests learn.
+The first two need the books, and cache each run in benchmarks/results/public_run. The benchmark `speedup` measures how
+much honest guests learn.
 """
 
 from __future__ import annotations
@@ -21,15 +19,11 @@ from pathlib import Path
 from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import Report, run_parts
 from benchmarks.swarm.public_run_parts.attacks import measure_attacks, measure_majority
-from benchmarks.swarm.public_run_parts.honest_work import measure_honest_work
 from benchmarks.swarm.public_run_parts.one_pc import measure_one_pc
-from benchmarks.swarm.public_run_parts.relaying import measure_relaying
 
 PARTS: dict[str, Callable[[Report], None]] = {
     "attacks": measure_attacks,
     "majority": measure_majority,
-    "honest_work": measure_honest_work,
-    "relaying": measure_relaying,
     "one_pc": measure_one_pc,
 }
 """Each part is a function of a module in `public_run_parts`, and has a line in the docstring above.
@@ -41,8 +35,5 @@ A part that caches its runs finds the option `--rerun` in `report.arguments.reru
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--books", type=Path, default=Path("build/data/books"), help="the folder with the books")
-    parser.add_argument(
-        "--stories", type=Path, default=Path("build/data/tinystories"), help="the folder with TinyStories"
-    )
     add_rerun_option(parser)
     return run_parts(__file__, parser, PARTS)

@@ -8,7 +8,6 @@ have three sealers that screen them, and each pool arrives a quarter of a round 
     spiking              1, 4 and 32 guests for 240 rounds on the books, with 0.2 M parameters (an hour)
     transformer          the same with a transformer (45 minutes)
     SETUP.peers          the largest swarm against a lone worker with Muon, and a data-parallel cluster
-    SETUP.mixed          32 guests with speeds from 1 to 8, a quarter of whom is replaced every 20 rounds
     SETUP.late           the largest swarm, whose pools arrive a whole round late
     processes            six real guest processes, against their emulation (5 minutes)
 
@@ -129,15 +128,6 @@ def measure_peers(setup: Setup, report: Report, lab: Lab) -> None:
     report.record(f"{name}.speedup", speedup, "times", note="over one tuned AdamW worker")
 
 
-def measure_mixed(setup: Setup, report: Report, lab: Lab) -> None:
-    curve = make_adamw_curve(lab, setup)
-    equal = get_largest_swarm(setup)
-    mixed = replace(equal, is_mixed=True, label="mixed")
-    share = report_swarm(report, lab, mixed, curve) / compute_speedup(lab.measure_swarm(equal), curve)
-    note = "of the speedup of equal guests who stay, at the same total speed"
-    report.record(f"{mixed.name}.share", share, "fraction", note=note)
-
-
 def measure_late(setup: Setup, report: Report, lab: Lab) -> None:
     report_swarm(report, lab, replace(get_largest_swarm(setup), delay=1.0, label="late"), make_adamw_curve(lab, setup))
 
@@ -148,11 +138,9 @@ PARTS: dict[str, Callable[[Report, Lab], None]] = {
     "short.late": partial(measure_late, SHORT),
     "spiking": partial(measure_long, SPIKING),
     "spiking.peers": partial(measure_peers, SPIKING),
-    "spiking.mixed": partial(measure_mixed, SPIKING),
     "spiking.late": partial(measure_late, SPIKING),
     "transformer": partial(measure_long, TRANSFORMER),
     "transformer.peers": partial(measure_peers, TRANSFORMER),
-    "transformer.mixed": partial(measure_mixed, TRANSFORMER),
     "processes": measure_processes,
 }
 

@@ -13,9 +13,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.flop_counter import FlopCounterMode
 
 from benchmarks.common.report import Report
-from benchmarks.edge.parts.bandwidth import LOOPS
 from benchmarks.edge.parts.shipped import CHUNK_TOKENS, score_in_runtime, score_in_torch
-from benchmarks.edge.parts.timing import build_runtime_timer, build_timer, compute_text_speeds, start_timer
+from benchmarks.edge.parts.timing import build_runtime_timer, compute_text_speeds, start_timer
 from benchmarks.model.ladder_parts.curves import Point, estimate_cost
 from benchmarks.model.ladder_parts.gguf_file import read_gguf, write_gguf
 from benchmarks.model.ladder_parts.llama_cpp import require_vector_instructions
@@ -64,11 +63,12 @@ def test_the_transformers_multiply_adds_are_those_that_torch_counts() -> None:
     assert counter.get_total_flops() == 2 * length * count_multiply_adds(model, length)
 
 
-def test_the_memory_is_that_of_the_timed_program(tmp_path: Path) -> None:
-    program = build_timer("scattered", tmp_path)
-    tokens = TOKENIZER.encode(TEXT)
-    small, large = (measure_memory([program, str(size), "4096"], tokens, 96) for size in (1 << 20, 9 << 20))
-    assert large - small == pytest.approx(8 << 20, rel=0.3)
+def test_the_memory_is_that_of_the_timed_program(model: SpikingLM, tmp_path: Path) -> None:
+    program = build_runtime_timer(tmp_path)
+    wide_model = initialize(model.config.replace(d_ff=4096), TOKENS[None], seed=0)
+    paths = [model.save_pretrained(tmp_path / "small"), wide_model.save_pretrained(tmp_path / "wide")]
+    small, wide = (measure_memory([program, path], TOKENIZER.encode(TEXT), 96) for path in paths)
+    assert wide - small == pytest.approx(paths[1].stat().st_size - paths[0].stat().st_size, rel=0.3)
 
 
 def test_a_build_without_the_cpus_vector_instructions_is_refused() -> None:
@@ -99,13 +99,6 @@ def test_a_gguf_file_keeps_every_weight_within_its_rounding(
     assert min_error <= max(errors) <= max_error
 
 
-def test_every_memory_loop_reads_its_whole_buffer_once_per_step(tmp_path: Path) -> None:
-    program = build_timer("memory", tmp_path)
-    for loop in LOOPS.values():
-        with start_timer([program, str(1 << 21), *map(str, loop)]) as timer:
-            assert timer.take_turn(TOKENS[:5], num_untimed=2).num_bytes_read == 3 << 21
-
-
 @torch.no_grad()
 def test_the_runtimes_timer_reads_on_from_turn_to_turn(model: SpikingLM, tmp_path: Path) -> None:
     tokens = TOKENIZER.encode("it is in the")
@@ -115,8 +108,7 @@ def test_the_runtimes_timer_reads_on_from_turn_to_turn(model: SpikingLM, tmp_pat
     logits, _ = model(torch.from_numpy(tokens[None]))
     np.testing.assert_allclose(turn.last_logits, logits[0, -1], atol=1e-3)
     assert compute_text_speeds([turn], TOKENIZER) == pytest.approx([len(" the") * turn.steps_per_s])
-    assert turn.num_bytes_read == 4 * turn.num_operations > 0
-    assert turn.num_operations <= model.config.layout.num_synapses
+    assert 0 < turn.num_operations <= model.config.layout.num_synapses
 
 
 def test_scoring_in_chunks_in_torch_agrees_with_the_runtime(model: SpikingLM, tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ COMPILER = ("cc", "-O3", "-march=native", "-ffp-contract=off", "-fno-math-errno"
 """The package builds the runtime with these options too, but for a whole class of CPUs."""
 
 REQUEST = struct.Struct("=III")
-REPLY = struct.Struct("=dQQQ")
+REPLY = struct.Struct("=dQQ")
 
 Command = Sequence[str | Path]
 Key = TypeVar("Key")
@@ -40,15 +40,13 @@ class Turn:
 
     Attributes:
         tokens: What these steps have read.
-        num_bytes_read: The size of the weights that these steps have read.
-        num_operations: Their synaptic operations.
+        num_operations: The synaptic operations of these steps.
         num_memory_bytes: What the runtime has allocated.
         last_logits: As many logits of the last step as were asked for.
     """
 
     tokens: Tokens
     cpu_s: float
-    num_bytes_read: int
     num_operations: int
     num_memory_bytes: int
     last_logits: npt.NDArray[np.float32]
@@ -60,10 +58,6 @@ class Turn:
     @property
     def steps_per_s(self) -> float:
         return self.num_steps / self.cpu_s
-
-    @property
-    def bytes_read_per_s(self) -> float:
-        return self.num_bytes_read / self.cpu_s
 
 
 class Timer:
@@ -111,9 +105,9 @@ def build_timer(name: str, folder: Path, options: Command = ()) -> Path:
     return program
 
 
-def build_runtime_timer(folder: Path, runtime: Path = RUNTIME) -> Path:
-    """Compile the C runtime whose source is in `runtime` into `folder`, and return the program."""
-    return build_timer("runtime", folder, ["-I", runtime, runtime / "spikemesh.c", "-lm"])
+def build_runtime_timer(folder: Path) -> Path:
+    """Compile the C runtime into `folder`, and return the program."""
+    return build_timer("runtime", folder, ["-I", RUNTIME, RUNTIME / "spikemesh.c", "-lm"])
 
 
 def split_tokens(tokens: Tokens, *, num_pieces: int, length: int) -> list[Tokens]:

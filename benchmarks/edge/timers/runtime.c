@@ -1,4 +1,4 @@
-// Our runtime. The argument is a model file. This file also compiles with the runtime of the earlier byte model.
+// Our runtime. The argument is a model file.
 
 #include <fcntl.h>
 #include <sys/mman.h>
@@ -29,7 +29,6 @@ const float *step(uint16_t token) { return sm_step(model, token, false); }
 Counts get_counts(void) {
     sm_statistics statistics = sm_get_statistics(model);
     return (Counts){
-        .num_bytes_read = statistics.num_weight_bytes,
         .num_operations = statistics.num_synaptic_operations,
         .num_memory_bytes = statistics.num_memory_bytes,
     };

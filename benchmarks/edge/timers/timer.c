@@ -41,7 +41,6 @@ static void take_turn(Request request, const uint16_t *tokens) {
     Reply reply = {.seconds = get_cpu_seconds() - start};
 
     reply.counts = get_counts();
-    reply.counts.num_bytes_read -= before.num_bytes_read;
     reply.counts.num_operations -= before.num_operations;
     fwrite(&reply, sizeof reply, 1, stdout);
     if (request.num_logits) fwrite(logits, sizeof *logits, request.num_logits, stdout);

@@ -2,7 +2,6 @@
 #include <stdint.h>
 
 typedef struct {
-    uint64_t num_bytes_read;  // of the weights
     uint64_t num_operations;
     uint64_t num_memory_bytes;
 } Counts;

@@ -6,7 +6,9 @@ would have spent of a real budget is reported separately.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,13 +16,29 @@ from typing import Any
 from benchmarks.common.report import Report
 from benchmarks.swarm.public_run_parts.adaptive_attackers import ADAPTIVE_ATTACKS
 from benchmarks.swarm.public_run_parts.attackers import SIMPLE_ATTACKS, Attack
-from benchmarks.swarm.public_run_parts.honest_work import GUESTS, count_tokens, describe_fates
 from benchmarks.swarm.speedup import BPB, compute_speedup, make_adamw_curve
 from benchmarks.swarm.speedup_parts.runs import Lab, Result, SwarmRun, describe_swarm, make_swarm
 from benchmarks.swarm.speedup_parts.setups import SPIKING
+from benchmarks.swarm.support.emulation import Outcome
+from spikemesh.swarm.codec import Rejection
 
+GUESTS = SwarmRun(setup=replace(SPIKING, rounds=60), workers=16)
 ATTACKS = SIMPLE_ATTACKS | ADAPTIVE_ATTACKS
 WORST_ATTACKS = ("replays", "dilution", "steady_drift")
+
+
+def count_tokens(outcomes: Iterable[Outcome]) -> dict[str, int]:
+    """Return the number of tokens with each fate, without those that arrived after the budget was spent."""
+    counts = Counter[str]()
+    for outcome in outcomes:
+        if outcome.fate != Rejection.FINISHED:
+            counts[str(outcome.fate)] += outcome.num_tokens
+    return dict(counts.most_common())
+
+
+def describe_fates(counts: Mapping[str, int]) -> str:
+    total = sum(counts.values())
+    return ", ".join(f"{100 * count / total:.1f} % {fate}" for fate, count in counts.items())
 
 
 def train_under_attack(run: SwarmRun, books: Path, attack: type[Attack], num_keys: int) -> dict[str, Any]:
@@ -49,7 +67,8 @@ def measure_run(lab: Lab, run: SwarmRun, name: str, num_keys: int) -> Result:
 
 def report_attacks(report: Report, run: SwarmRun, names: Iterable[str], num_keys: int) -> None:
     lab = Lab(report.arguments.books, report.arguments.rerun, cache="public_run")
-    curve = make_adamw_curve(Lab(report.arguments.books, report.arguments.rerun), SPIKING)
+    # The benchmark `speedup` measures the lone worker, so `--rerun` does not repeat its runs.
+    curve = make_adamw_curve(Lab(report.arguments.books), SPIKING)
     honest = measure_run(lab, run, "attackers", 0)
     honest_speedup = compute_speedup(honest, curve)
     note = f"of {run.workers} guests over one tuned AdamW worker, at {honest['loss']} {BPB}"

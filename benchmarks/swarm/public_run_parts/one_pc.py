@@ -1,8 +1,10 @@
 """Simulate a public run of `1b` whose only sealer is a home PC, with rounds of five minutes.
 
 The sealer has 100 Mbit/s down and 20 up, and also trains as a member. The guests' links are those of `GUEST_LINKS`.
-The simulator is that of `relaying`, with its slower gossip. Its small messages take no time, so each node's upload is
-lowered by what they would use.
+
+The real nodes run on a toy model, which `testbed.simulator.public_swarm` scales. To keep the simulation short, they
+compare their records 20 times less often than by default. That delays the pools, and the traffic of all gossip is
+multiplied by 20. Small messages take no time, so each node's upload is lowered by what they would use.
 """
 
 from __future__ import annotations
@@ -12,16 +14,18 @@ import contextlib
 import math
 import random
 import statistics
+from collections.abc import Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from benchmarks.common.report import Report
-from benchmarks.swarm.public_run_parts.relaying import GB_PER_DAY, GOSSIP_SLOWDOWN, read_traffic
 from spikemesh.errors import PeerUnreachable
 from spikemesh.lm.plan.planner import Scenario, plan_run
 from spikemesh.lm.plan.sealer import RELAYED_SHARE, SealerPlan
 from spikemesh.lm.presets import load_preset
 from spikemesh.run.costs.usage import DAY_S
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, Receipt, Selection, Submission, encode_delta
+from spikemesh.swarm.node import Node
 from spikemesh.swarm.pooling.limits import estimate_delta_bytes
 from spikemesh.swarm.pooling.link import HOME_LINK, Link
 from spikemesh.swarm.sync.gossip import GossipConfig
@@ -32,6 +36,7 @@ from testbed.simulator.fixtures import make_update
 from testbed.simulator.hostile_guests import connect, hold_permit
 from testbed.simulator.public_swarm import SCALE, PublicSwarm, Setup, scale_limits
 
+GB_PER_DAY = "GB per day"
 ROUND_S = 300.0
 PRESET = load_preset("1b", {"outer.round_s": ROUND_S})
 MEMBER_ROUND_S = 113.0
@@ -48,11 +53,31 @@ ONE_PC = Setup(
     guest_links=GUEST_LINKS,
     gossip_mbit=0.2,
 )
+GOSSIP_SLOWDOWN = 20
 GOSSIP = GossipConfig(period_s=GOSSIP_SLOWDOWN * GossipConfig().period_s)
 
 WARM_UP_ROUNDS = 6
 ARRIVAL_ROUNDS = 20
 NUM_FLOODING_KEYS = 500
+
+
+class Traffic(NamedTuple):
+    """A node's bytes in each direction."""
+
+    download: float
+    upload: float
+
+
+def read_traffic(swarm: PublicSwarm, nodes: Sequence[Node]) -> list[Traffic]:
+    traffic = []
+    for node in nodes:
+        transport = swarm.network.transports[node.id]
+        received, sent = (
+            counts.total() + (GOSSIP_SLOWDOWN - 1) * counts["gossip"]
+            for counts in (transport.received_bytes, transport.sent_bytes)
+        )
+        traffic.append(Traffic(received, sent))
+    return traffic
 
 
 def plan_one_pc(num_guests: int) -> SealerPlan:

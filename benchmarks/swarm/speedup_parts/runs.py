@@ -17,7 +17,7 @@ from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.support.baselines import Shape
 from benchmarks.model.support.transformer_family import TransformerConfig, TransformerFamily
 from benchmarks.swarm.support import emulation
-from benchmarks.swarm.support.emulation import Sealer, Swarm, Volunteer
+from benchmarks.swarm.support.emulation import Swarm, Volunteer
 from benchmarks.swarm.support.tasks import Task, initialize_on_text
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.presets import Preset, load_preset
@@ -25,11 +25,6 @@ from spikemesh.utils.units import nats_to_bits
 
 PRIVATE_BYTES = 1 << 20
 """The sealers screen on the end of the training text, which no worker then trains on."""
-
-MIXED_SPEEDS = (1, 2, 3, 4, 5, 6, 7, 8)
-REPLACEMENT_ROUNDS = 20
-REPLACED_SHARE = 4
-"""In a mixed swarm, one in this many guests is replaced by a newcomer after that many rounds."""
 
 Overrides = Mapping[str, float | str]
 Result = Mapping[str, Any]
@@ -88,7 +83,6 @@ class SwarmRun:
     Attributes:
         sealers: The number of sealers. If it is 0, the workers are members.
         delay: The time from the end of a round until all nodes have merged its update or pool, in rounds.
-        is_mixed: Whether the guests have `MIXED_SPEEDS` with the mean 1, and come and go.
         overrides: Further differences from the preset.
         label: Tells runs apart that have the same number and kind of workers.
     """
@@ -97,7 +91,6 @@ class SwarmRun:
     workers: int
     sealers: int = 3
     delay: float = 0.25
-    is_mixed: bool = False
     overrides: Overrides = field(default_factory=dict)
     label: str = ""
 
@@ -162,16 +155,20 @@ class Lab:
         task, private_text = run.setup.make_task(run.preset, self.folder)
         swarm = make_swarm(run, task, private_text)
         swarm.run(task.train_config)
-        return describe_swarm(task, swarm) | {"honest": dict(Counter(outcome.fate for outcome in swarm.outcomes))}
+        return describe_swarm(task, swarm) | {"honest": dict(Counter(str(outcome.fate) for outcome in swarm.outcomes))}
 
 
 def make_swarm(run: SwarmRun, task: Task, private_text: ConcatenatedText) -> Swarm:
     inner_steps = task.train_config.inner_steps
     sealers = emulation.make_sealers(task, task.make_pooling_model(private_text), run.sealers)
+    workers = task.make_workers(run.workers)
     if sealers:
-        volunteers = _make_guests(run, task, sealers)
+        volunteers = [
+            Volunteer(key=emulation.make_key(index), worker=worker, sealer=sealers[index % len(sealers)])
+            for index, worker in enumerate(workers)
+        ]
     else:
-        volunteers = emulation.make_members(task.make_workers(run.workers), inner_steps)
+        volunteers = emulation.make_members(workers, inner_steps)
     return Swarm(task.theta0, volunteers, sealers, latency=run.delay * inner_steps)
 
 
@@ -183,32 +180,6 @@ def describe_swarm(task: Task, swarm: Swarm) -> dict[str, Any]:
         "time_tokens": round(swarm.end_time * config.batch_size * config.seq_len),
         "num_parameters": len(swarm.theta),
     }
-
-
-def _make_guests(run: SwarmRun, task: Task, sealers: list[Sealer]) -> list[Volunteer]:
-    """Create the guests of the whole run. A newcomer has the speed, the text and the sealer of whom it replaces."""
-    guests: list[Volunteer] = []
-
-    def add_guest(seat: int, time: float) -> Volunteer:
-        speed = 1.0
-        if run.is_mixed:
-            speed = MIXED_SPEEDS[seat % len(MIXED_SPEEDS)] * len(MIXED_SPEEDS) / sum(MIXED_SPEEDS)
-        worker = task.make_worker(task.corpus.get_shard(seat, run.workers), len(guests))
-        key = emulation.make_key(len(guests))
-        sealer = sealers[seat % len(sealers)]
-        guests.append(Volunteer(key=key, worker=worker, step_duration=1 / speed, time=time, sealer=sealer))
-        return guests[-1]
-
-    seats = [add_guest(seat, 0.0) for seat in range(run.workers)]
-    if run.is_mixed:
-        num_replaced = run.workers // REPLACED_SHARE
-        for turn, round in enumerate(range(REPLACEMENT_ROUNDS, run.setup.rounds, REPLACEMENT_ROUNDS)):
-            time = round * task.train_config.inner_steps
-            for number in range(turn * num_replaced, (turn + 1) * num_replaced):
-                seat = number % run.workers
-                seats[seat].stop_time = time
-                seats[seat] = add_guest(seat, time)
-    return guests
 
 
 def _compute_bpb(task: Task, theta: emulation.Floats) -> float:

@@ -90,7 +90,7 @@ class _Node:
 
 
 class Outcome(NamedTuple):
-    """What has become of the work of the guest `key`, at the fraction `progress` of the budget.
+    """What has become of the work of the guest `key`.
 
     Attributes:
         num_tokens: The tokens that it has claimed, or that it could have trained during a pause.
@@ -98,8 +98,6 @@ class Outcome(NamedTuple):
     """
 
     key: bytes
-    time: float
-    progress: float
     num_tokens: int
     fate: str
     credited_tokens: int = 0
@@ -150,7 +148,6 @@ class Sealer(_Node):
             self.aggregator.skip_round()
             return None
 
-        progress = self.num_tokens / budget_tokens
         max_tokens: float = budget_tokens - self.num_tokens
         if self.paid_keys is not None and max_tokens > 0:
             max_tokens = math.inf
@@ -159,10 +156,10 @@ class Sealer(_Node):
             self.theta,
             num_sealers=num_sealers,
             now_s=ROUND_S * time / self.round_steps,
-            progress=progress,
+            progress=self.num_tokens / budget_tokens,
             max_tokens=max_tokens,
         )
-        self._add_outcomes(batch, closed, time, progress)
+        self._add_outcomes(batch, closed)
 
         if self.paid_keys is None:
             self._unpaid_tokens += sum(entry.num_tokens for entry in closed.entries)
@@ -174,15 +171,15 @@ class Sealer(_Node):
         self._unpaid_tokens = 0
         return Published.decode(time, update, closed.delta, len(self.theta))
 
-    def _add_outcomes(self, batch: Sequence[Submitted], closed: ClosedBatch, time: float, progress: float) -> None:
+    def _add_outcomes(self, batch: Sequence[Submitted], closed: ClosedBatch) -> None:
         entries = {entry.key: entry for entry in closed.entries}
         for submitted, rejection in zip(batch, closed.rejections, strict=True):
             key = submitted.update.signer
             if rejection is not None:
-                self.outcomes.append(Outcome(key, time, progress, submitted.num_tokens, rejection))
+                self.outcomes.append(Outcome(key, submitted.num_tokens, rejection))
                 continue
             fate = "negligible" if key in closed.find_scaled_down() else "used"
-            self.outcomes.append(Outcome(key, time, progress, submitted.num_tokens, fate, entries[key].num_tokens))
+            self.outcomes.append(Outcome(key, submitted.num_tokens, fate, entries[key].num_tokens))
 
 
 @dataclass(kw_only=True, eq=False)
@@ -343,7 +340,7 @@ class Swarm:
         return [outcome for sealer in self.sealers for outcome in sealer.outcomes]
 
     def run(self, config: TrainConfig) -> None:
-        """Train until every volunteer has seen that the budget is spent. Call this again to use a larger budget.
+        """Train until every volunteer has seen that the budget is spent.
 
         Raises:
             RuntimeError: If the sealers use so few updates that the run has stalled.

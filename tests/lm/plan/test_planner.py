@@ -86,7 +86,8 @@ def test_the_budget_sets_the_duration_and_the_amount_of_text() -> None:
 
 def test_the_dataset_adds_to_the_download_and_the_disk_of_workers_only() -> None:
     without = plan()
-    result = plan(dataset=estimate_plain_dataset(10**12, compression=2))
+    listing = Listing(origin=Web(), column="", train=(DataFile("text", 10**12),))
+    result = plan(dataset=estimate_dataset(listing, 2 * 10**12))
     timing = result.timing
     days = timing.duration_s / 86_400
     assert timing.upload_bytes_per_day == without.timing.upload_bytes_per_day == without.timing.download_bytes_per_day
@@ -268,12 +269,12 @@ def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warning
 
 
 def test_the_plan_of_a_public_run_matches_the_simulator() -> None:
-    measured = read_results("public_run.relaying")
+    """docs/findings.md names the command and the commit."""
     result = plan(is_public=True, num_sealers=3)
-    assert result.timing.download_bytes_per_day / 1e9 == pytest.approx(measured["guests200.median_download"], rel=0.1)
-    assert result.timing.upload_bytes_per_day / 1e9 == pytest.approx(measured["guests200.median_upload"], rel=0.1)
+    assert result.timing.download_bytes_per_day / 1e9 == pytest.approx(27.0, rel=0.1)
+    assert result.timing.upload_bytes_per_day / 1e9 == pytest.approx(26.9, rel=0.1)
     for bytes_per_s in (result.sealers.download_bytes_per_s, result.sealers.upload_bytes_per_s):
-        assert 86_400 * bytes_per_s / 1e9 == pytest.approx(measured["guests200.sealer_download"], rel=0.15)
+        assert 86_400 * bytes_per_s / 1e9 == pytest.approx(532, rel=0.15)
 
 
 def test_a_sealers_costs_are_near_those_that_were_measured() -> None:
