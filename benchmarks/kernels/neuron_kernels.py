@@ -13,13 +13,12 @@ from __future__ import annotations
 import argparse
 import statistics
 from collections.abc import Mapping, Sequence
-from functools import partial
 from pathlib import Path
 
 from benchmarks import ROOT
 from benchmarks.common.environments import ensure_environment
 from benchmarks.common.report import Report, Spread
-from benchmarks.kernels.workers.driver import Worker, build_command, extract_seconds, run_in_turns
+from benchmarks.kernels.workers.driver import build_command, run_in_turns
 
 PACKAGES = ("spikingjelly==2.0.0", "snntorch==1.0.0", "norse==1.1.0", "nir==1.0.8", "nirtorch==2.6")
 DEPENDENCIES = ("numpy", "h5py", "loguru")
@@ -35,19 +34,20 @@ NEURON_BYTES = 5 * 4 * 8 * 4096 * 512
 
 def measure_neurons(report: Report, work_dir: Path, rounds: int) -> None:
     python = ensure_environment(work_dir, packages=DEPENDENCIES, no_deps=PACKAGES) / "python"
-    factories = {
-        "kernel": partial(Worker, build_command("lif", "spikemesh")),
-        "copy": partial(Worker, build_command("bandwidth", "copy")),
-        "add": partial(Worker, build_command("bandwidth", "add")),
-        "loop": partial(Worker, build_command("lif", "spikemesh_torch")),
-        **{name: partial(Worker, build_command("lif", name, python=python), {"PYTHONPATH": ""}) for name in LIBRARIES},
+    commands = {
+        "kernel": build_command("lif", "spikemesh"),
+        "copy": build_command("bandwidth", "copy"),
+        "add": build_command("bandwidth", "add"),
+        "loop": build_command("lif", "spikemesh_torch"),
+        **{name: ["env", "PYTHONPATH=", *build_command("lif", name, python=python)] for name in LIBRARIES},
     }
-    replies = run_in_turns(factories, rounds)
+    replies = run_in_turns(commands, rounds)
     check_equal_rates({name: steps[0]["rate"] for name, steps in replies.items() if "rate" in steps[0]})
-    seconds = extract_seconds(replies)
+    seconds = {name: [step["seconds"] for step in steps] for name, steps in replies.items()}
     report_bandwidth(report, seconds, {name: replies[name][0]["bytes"] for name in ("copy", "add")})
     for name in ("kernel", "loop", *LIBRARIES):
-        report_ms(report, f"neurons.{name}", seconds[name], "forward and backward")
+        step_ms = Spread.from_values([1000 * step_s for step_s in seconds[name]])
+        report.record(f"neurons.{name}", step_ms, "ms", note="forward and backward")
     over_loop = Spread.from_ratios(seconds["loop"], seconds["kernel"])
     report.record("neurons.over_loop", over_loop, "times faster", note="our loop in torch")
     for name, title in LIBRARIES.items():
@@ -66,10 +66,6 @@ def report_bandwidth(report: Report, seconds: Mapping[str, Sequence[float]], num
     fraction = Spread.from_ratios([factor * step_s for step_s in seconds[best]], seconds["kernel"])
     note = f"{best}; {NEURON_BYTES / 1e6:.0f} MB counted: currents twice, spikes, two gradients"
     report.record("neurons.bandwidth_fraction", fraction, "of memory bandwidth", note=note)
-
-
-def report_ms(report: Report, name: str, seconds: Sequence[float], note: str) -> None:
-    report.record(name, Spread.from_values([1000 * step_s for step_s in seconds]), "ms", note=note)
 
 
 def check_equal_rates(rates: Mapping[str, float]) -> None:

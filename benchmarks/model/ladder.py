@@ -92,19 +92,14 @@ def run_ablation(report: Report, lab: Lab) -> None:
     num_tokens = runs[transformer]["num_steps"] * transformer.step_tokens
     previous_loss = runs[transformer]["valid"]
     report.record("transformer.loss", previous_loss, BPB, note=f"validation split; {transformer.name}")
-    for name, loss in report_losses(report, lab, list_ablations(transformer, num_tokens)).items():
+    recipes = list_ablations(transformer, num_tokens)
+    for name, result in zip(recipes, lab.map(lab.measure, list(recipes.values())), strict=True):
+        loss = result["valid"]
+        note = f"validation split; {result['num_parameters']:,} parameters; {recipes[name].name}"
+        report.record(f"{name}.loss", loss, BPB, note=note)
         cost = estimate_cpu_s(curve, previous_loss) / estimate_cpu_s(curve, loss)
         report.record(f"{name}.cost", cost, "times the compute", note="its change in loss, on the transformer's curve")
         previous_loss = loss
-
-
-def report_losses(report: Report, lab: Lab, recipes: dict[str, Recipe]) -> dict[str, float]:
-    losses = {}
-    for name, result in zip(recipes, lab.map(lab.measure, list(recipes.values())), strict=True):
-        note = f"validation split; {result['num_parameters']:,} parameters; {recipes[name].name}"
-        report.record(f"{name}.loss", result["valid"], BPB, note=note)
-        losses[name] = result["valid"]
-    return losses
 
 
 def run_llama(report: Report, lab: Lab) -> None:

@@ -20,16 +20,19 @@ import tempfile
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 
 from benchmarks import ROOT
 from benchmarks.common.environments import ensure_environment
 from benchmarks.common.report import Report
-from benchmarks.swarm.support.peer_process import Peer, create_vector_run
+from benchmarks.swarm.support.peer_process import Peer
+from testbed.volunteers.join import create_fake_run
 
 PACKAGES = ("hivemind==1.1.12",)
 NUM_PEERS = 8
@@ -58,12 +61,19 @@ class Swarm:
             self.peers.append(Peer(self.build_command(self._num_started)))
             self._num_started += 1
 
-    def request_all(self, **request: object) -> list[dict[str, Any]]:
+    def request_all(self, **request: object) -> dict[Peer, dict[str, Any]]:
         """Send a request to all peers and return their replies. Peers that die meanwhile are dropped."""
-        reached = [peer for peer in self.peers if _call_if_alive(lambda peer=peer: peer.send(**request)) is not None]
-        replies = [(peer, _call_if_alive(peer.receive)) for peer in reached]
-        self.peers = [peer for peer, reply in replies if reply is not None]
-        return [reply for _, reply in replies if reply is not None]
+        reached = []
+        for peer in self.peers:
+            with suppress(EOFError):
+                peer.send(**request)
+                reached.append(peer)
+        replies = {}
+        for peer in reached:
+            with suppress(EOFError):
+                replies[peer] = peer.receive()
+        self.peers = list(replies)
+        return replies
 
     def kill_all(self) -> None:
         for peer in self.peers:
@@ -77,61 +87,38 @@ class Swarm:
         raise NotImplementedError
 
 
-def _call_if_alive(function: Any) -> Any:
-    """Call a peer's method. Return None if the peer has died, and a value other than None otherwise."""
-    try:
-        result = function()
-        return True if result is None else result
-    except EOFError:
-        return None
-
-
 class SpikemeshSwarm(Swarm):
     def build_command(self, index: int) -> Sequence[str | Path]:
         folder = self.folder / f"peer-{index}"
-        if not self.peers:
-            create_vector_run(folder, self.num_values)
-        return (
-            sys.executable,
-            "-m",
-            "benchmarks.swarm.support.spikemesh_peer",
-            folder,
-            str(index),
-            *(p.hello["ticket"] for p in self.peers[:1]),
-        )
+        if not self.peers:  # Without an architecture, the nodes only merge, and never evaluate the weights.
+            create_fake_run(folder, np.zeros(self.num_values, np.float32), architecture="", dataset=b"")
+        tickets = [peer.hello["ticket"] for peer in self.peers[:1]]
+        return sys.executable, "-m", "benchmarks.swarm.support.spikemesh_peer", folder, str(index), *tickets
 
     def synchronize(self, index: int) -> int:
-        before = {peer.hello["id"]: status["rounds"].get(peer.hello["id"], 0) for peer, status in self._poll_statuses()}
+        statuses = self.request_all(action="status")
+        before = {peer: status["rounds"].get(peer.hello["id"], 0) for peer, status in statuses.items()}
         self.request_all(action="publish", round_index=index)
         while True:
-            statuses = self._poll_statuses()
-            expected = {peer.hello["id"]: before[peer.hello["id"]] + 1 for peer, _ in statuses}
+            statuses = self.request_all(action="status")
             if not statuses:
                 raise TimeoutError
-            if len({status["digest"] for _, status in statuses}) == 1 and all(
-                status["rounds"].get(signer, 0) >= last for _, status in statuses for signer, last in expected.items()
+            if len({status["digest"] for status in statuses.values()}) == 1 and all(
+                status["rounds"].get(peer.hello["id"], 0) > before[peer]
+                for status in statuses.values()
+                for peer in statuses
             ):
                 self.request_all(action="materialize")
                 return 0
             time.sleep(POLL_S)
-
-    def _poll_statuses(self) -> list[tuple[Peer, dict[str, Any]]]:
-        replies = self.request_all(action="status")
-        return list(zip(self.peers, replies, strict=True))
 
 
 class HivemindSwarm(Swarm):
     def build_command(self, index: int) -> Sequence[str | Path]:
         python = ensure_environment(ROOT / "build" / "equal" / "peers", packages=PACKAGES) / "python"
         others = [address for peer in self.peers for address in peer.hello["addresses"]]
-        return (
-            python,
-            Path(__file__).parent / "support" / "hivemind_peer.py",
-            str(self.num_values),
-            str(index),
-            str(NUM_PEERS),
-            *others,
-        )
+        script = Path(__file__).parent / "support" / "hivemind_peer.py"
+        return python, script, str(self.num_values), str(index), str(NUM_PEERS), *others
 
     def synchronize(self, index: int) -> int:
         self.request_all(action="change", round_index=index)
@@ -139,7 +126,7 @@ class HivemindSwarm(Swarm):
             replies = self.request_all(action="step", timeout_s=GROUP_TIMEOUT_S)
             if not replies:
                 raise TimeoutError
-            samples = np.array([reply["sample"] for reply in replies])
+            samples = np.array([reply["sample"] for reply in replies.values()])
             if float(np.ptp(samples, axis=0).max()) <= TOLERANCE * UPDATE_STD:
                 return failed_attempts
         raise TimeoutError
@@ -182,11 +169,7 @@ def run_round(swarm: Swarm, index: int, kill_after_s: float | None) -> Round:
 
 
 def read_loopback_bytes() -> int:
-    for line in Path("/proc/net/dev").read_text().splitlines():
-        name, _, numbers = line.partition(":")
-        if name.strip() == "lo":
-            return int(numbers.split()[0])
-    raise RuntimeError("expected a loopback interface in /proc/net/dev")
+    return int(psutil.net_io_counters(pernic=True)["lo"].bytes_recv)
 
 
 def measure(report: Report, name: str, swarm: Swarm, num_rounds: int) -> float:

@@ -16,7 +16,7 @@ import asyncio
 import math
 import random
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from blake3 import blake3
@@ -69,7 +69,7 @@ async def measure(num_nodes: int, seed: int) -> ScaleResult:
         swarm.traffic.reset()
         signers = swarm.rng.sample(range(num_nodes), min(NUM_RECORDS, num_nodes))
         busy = asyncio.ensure_future(measure_busy_bytes(swarm))
-        spreads_s = await asyncio.gather(*(time_spread(swarm, signer, swarm.members) for signer in signers))
+        spreads_s = await asyncio.gather(*(time_spread(swarm, signer) for signer in signers))
         await swarm.settle()
         busy_total = await busy
         traffic = swarm.traffic
@@ -87,18 +87,18 @@ async def measure(num_nodes: int, seed: int) -> ScaleResult:
 
 async def populate_swarm(swarm: Swarm, num_nodes: int) -> None:
     """Start nodes that share one history and each know a few peers."""
-    history = make_history(swarm, range(num_nodes))
+    history = make_history(swarm, num_nodes)
     for index in range(num_nodes):
         node = await start_from_history(swarm, index, history)
         for peer_index in swarm.rng.sample(range(num_nodes), min(KNOWN_PEERS, num_nodes)):
             node.peers.add(PeerAddress(id=peer_id(peer_index)))
 
 
-def make_history(swarm: Swarm, signers: Iterable[int]) -> Replica:
-    """Return a replica with one sealed update from each of `signers`."""
+def make_history(swarm: Swarm, num_nodes: int) -> Replica:
+    """Return a replica with one sealed update from each node."""
     delta = make_delta(0)
     ledger = Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
-    records = [make_update(index, 1, delta=delta)[0] for index in signers]
+    records = [make_update(index, 1, delta=delta)[0] for index in range(num_nodes)]
     for record in ledger.insert(records, {blake3(delta).digest(): delta}):
         swarm.history.acknowledge(record, delta)
     seal_tail(ledger, ADMIN_KEY)
@@ -116,14 +116,14 @@ async def start_from_history(swarm: Swarm, index: int, history: Replica) -> Node
     return await swarm.open(member, ledger)
 
 
-async def time_spread(swarm: Swarm, signer: int, receivers: Collection[int]) -> float:
-    """Publish at a random time within a period. Return the virtual seconds until 99% of `receivers` have the record."""
+async def time_spread(swarm: Swarm, signer: int) -> float:
+    """Publish at a random time within a period. Return the virtual seconds until 99% of the nodes have the record."""
     period_s = swarm.gossip.period_s
-    required = math.ceil(REACH_FRACTION * len(receivers))
+    required = math.ceil(REACH_FRACTION * len(swarm.members))
     await swarm.clock.sleep(random.Random(signer).uniform(0.0, period_s))
     record_id = await swarm.publish(signer)
     start_s = swarm.clock.monotonic_s()
-    while swarm.count_holders(record_id, receivers) < required:
+    while swarm.count_holders(record_id) < required:
         await swarm.clock.sleep(POLL_S)
         if swarm.clock.monotonic_s() - start_s > MAX_PERIODS * period_s:
             return math.inf

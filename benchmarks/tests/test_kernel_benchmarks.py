@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import sys
-from functools import partial
 
 import pytest
 
 from benchmarks.kernels.workers import bandwidth, lif
-from benchmarks.kernels.workers.driver import Worker, extract_seconds, run_in_turns
+from benchmarks.kernels.workers.driver import run_in_turns
 from spikemesh.models.spiking.layers import compiled
 
 
@@ -30,13 +29,13 @@ from benchmarks.kernels.workers.protocol import serve_steps
 step_numbers = iter(range(100))
 serve_steps(lambda: {"seconds": next(step_numbers)})
 """
-    replies = run_in_turns(dict.fromkeys("ab", partial(Worker, [sys.executable, "-c", script])), 2)
-    assert extract_seconds(replies) == {"a": [3, 5], "b": [3, 5]}
+    replies = run_in_turns({name: [sys.executable, "-c", script] for name in "ab"}, 2)
+    assert replies["a"] == replies["b"] == [{"seconds": 3}, {"seconds": 5}]
 
 
 def test_failed_worker_raises_with_its_exit_code() -> None:
-    with pytest.raises(RuntimeError, match="exited with code 3"), Worker([sys.executable, "-c", "raise SystemExit(3)"]):
-        pass
+    with pytest.raises(RuntimeError, match="exited with code 3"):
+        run_in_turns({"a": [sys.executable, "-c", "raise SystemExit(3)"]}, 1)
 
 
 @pytest.mark.parametrize("loop", ["copy", "add"])

@@ -96,10 +96,6 @@ class Host:
         """The command prefix that runs a program on this host."""
         return ["ip", "netns", "exec", self.namespace]
 
-    @property
-    def interface(self) -> str:
-        return "lan" if self.gateway else "wan"
-
 
 @dataclass
 class Lab:

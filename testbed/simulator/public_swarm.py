@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import random
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -161,9 +162,7 @@ class PublicSwarm:
         num_snapshots: How often a node has downloaded the chunks.
     """
 
-    def __init__(
-        self, setup: Setup = THREE_SERVERS, *, gossip: GossipConfig, seed: int = 0, num_chunks: int | None = None
-    ) -> None:
+    def __init__(self, setup: Setup = THREE_SERVERS, *, gossip: GossipConfig, num_chunks: int | None = None) -> None:
         self._setup = setup
         num_coordinates = setup.num_parameters // SCALE
         self.theta0 = np.linspace(-1, 1, num_coordinates, dtype=np.float32)
@@ -176,7 +175,7 @@ class PublicSwarm:
             init_bytes=len(self._initial_weights),
         )
         self.run_id = compute_run_id(self.genesis)
-        self.rng = random.Random(seed)
+        self.rng = random.Random(0)
         num_chunks = num_chunks or count_chunks(setup.num_parameters)
         manifest_bytes = 40 * count_chunks(setup.num_parameters)
         self.network = LimitedNetwork(
@@ -192,7 +191,7 @@ class PublicSwarm:
         self._stand_ins = {blake3(data).digest(): data for data in stand_ins}
         self._tasks: list[asyncio.Task[Any]] = []
         self._stack = contextlib.ExitStack()
-        self._next_index = 0
+        self._indices = itertools.count()
         self._pools: dict[bytes, float] = {}  # When each was signed.
         self._lacking: dict[bytes, list[SimulatedGuest]] = {}
 
@@ -224,16 +223,12 @@ class PublicSwarm:
         self._tasks.append(asyncio.ensure_future(work))
         return self._tasks[-1]
 
-    def take_index(self) -> int:
-        self._next_index += 1
-        return self._next_index - 1
-
     async def start_node(
         self, *, has_weights: bool = True, needs_place: bool = False, prepare: Callable[[Node], None] | None = None
     ) -> Node:
         """Start a node that knows only the first sealer. It downloads the initial weights unless it `has_weights`."""
         setup = self._setup
-        index = self.take_index()
+        index = next(self._indices)
         rng = random.Random(self.rng.random())
         contacts = tuple(sealer.transport.address for sealer in self.sealers[:1])
         transport = LimitedTransport(self.network, peer_id(index))

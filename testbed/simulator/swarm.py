@@ -204,9 +204,9 @@ class Swarm:
         """Return the peer ids (public keys) of the nodes with these indices."""
         return [*map(peer_id, indices)]
 
-    def count_holders(self, record_id: bytes, among: Iterable[int] | None = None) -> int:
-        """Count the nodes in `among` (by default, all online nodes) that have the record `record_id`."""
-        return sum(record_id in self.node(index).ledger.records for index in (self.online if among is None else among))
+    def count_holders(self, record_id: bytes) -> int:
+        """Count the online nodes that have the record `record_id`."""
+        return sum(record_id in self.node(index).ledger.records for index in self.online)
 
     async def wait_until(self, condition: Callable[[], bool], *, within_s: float, description: str) -> float:
         """Wait until `condition` holds, and return the elapsed virtual seconds.

@@ -65,9 +65,8 @@ def run_workers(
     num_steps: int,
     kill_after_updates: int | None = None,
     options: dict[str, Any] = {},  # noqa: B006 - not modified
-    arguments: Sequence[str] = (),
 ) -> list[Outcome]:
-    """Run `script RUN --steps S --shard I N ARGUMENTS` once per worker, with folders in `root`.
+    """Run `script RUN --steps S --shard I N` once for each of two or more workers, with folders in `root`.
 
     With `kill_after_updates`, the last worker is killed, and is then restarted for its remaining steps.
     """
@@ -80,15 +79,13 @@ def run_workers(
             plan_json = msgspec.json.encode(WorkerPlan(folder=str(folders[index]), options=options, **plan)).decode()
             shard = ["--shard", str(index), str(num_workers)]
             command = [sys.executable, "-m", __name__, plan_json, str(script), run, "--steps", str(steps), *shard]
-            command += arguments
             return stack.enter_context(_open_process(command, folders[index]))
 
         processes = [start(0, str(folders[0]), num_steps)]
-        if num_workers > 1:
-            _wait_for((folders[0] / "ticket").exists, processes, folders)
-            ticket = spikemesh.open(folders[0]).ticket
-            processes += [start(index, ticket, num_steps) for index in range(1, num_workers - 1)]
-            processes += [start(num_workers - 1, ticket, num_steps, kill_after_updates=kill_after_updates)]
+        _wait_for((folders[0] / "ticket").exists, processes, folders)
+        ticket = spikemesh.open(folders[0]).ticket
+        processes += [start(index, ticket, num_steps) for index in range(1, num_workers - 1)]
+        processes += [start(num_workers - 1, ticket, num_steps, kill_after_updates=kill_after_updates)]
         if kill_after_updates is not None:
             victim = processes.pop()
             marker = folders[-1].with_suffix(".killed")

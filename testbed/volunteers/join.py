@@ -101,7 +101,7 @@ class FakeTrainer(NumpyTrainer):
 def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0, **fields: Any) -> RunFolder:
     """Create the founder's folder for a run with `FakeTrainer` volunteers, like `spikemesh init`.
 
-    `fields` are further fields of the genesis.
+    `fields` are further fields of the genesis, or replace its architecture and its dataset.
     """
     folder = RunFolder(path)
     admin = Identity.generate()
@@ -113,21 +113,20 @@ def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0, **fiel
     save_admin_key(admin)
     folder.write_invite(invite)
     folder.write_config(NodeConfig())
+    defaults = {"architecture": DEFAULT_FAMILY, "dataset": encode_run_dataset(RunDataset(source=STANDARD_LIBRARY))}
     folder.write_genesis(
         Genesis(
             name="cheap",
             admin=admin.id,
             founder=founder,
             default_invite=invite.id,
-            architecture=DEFAULT_FAMILY,
             model={},
             train={},
             outer={},
-            dataset=encode_run_dataset(RunDataset(source=STANDARD_LIBRARY)),
             tensors=(TensorSpec("w", theta0.shape, theta0.size, False),),
             init_hash=blake3(initial_weights).digest(),
             init_bytes=len(initial_weights),
-            **fields,
+            **defaults | fields,
         )
     )
     return folder

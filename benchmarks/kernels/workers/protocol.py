@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 
-def serve_steps(step: Callable[[], dict[str, Any] | None]) -> None:
+def serve_steps(step: Callable[[], dict[str, Any]]) -> None:
     """Announce that the worker is ready, then run and time `step` once for every line on stdin.
 
     Each reply is a JSON line with the CPU `seconds` and the fields that `step` returns.
@@ -22,4 +22,4 @@ def serve_steps(step: Callable[[], dict[str, Any] | None]) -> None:
         start = time.process_time()
         fields = step()
         seconds = time.process_time() - start
-        print(json.dumps({"seconds": seconds, **(fields or {})}), flush=True)
+        print(json.dumps({"seconds": seconds, **fields}), flush=True)

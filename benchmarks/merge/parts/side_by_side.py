@@ -18,12 +18,10 @@ from benchmarks.merge.support.meter import alternate, compute_median, measure, w
 
 SIZES = {"400MB": 400_000_000, "3GB": 3_000_000_000}
 OTHER_TOOLS = "crdt_merge", "crdt_merge_crdt", "mergekit_linear", "mergekit_ties"
-LIMIT_S = 300
 
 
 def measure_side_by_side(report: Report) -> None:
     competitors = Competitors(report.arguments.work_dir.resolve() / "peers")
-    competitors.install()
     for name, size in SIZES.items():
         with scratch_folder(report.arguments.work_dir, 6 * size + (1 << 30)) as folder:
             entries = checkpoints.list_square_layers(size)
@@ -44,10 +42,10 @@ def _measure(report: Report, competitors: Competitors, size: str, pair: list[Pat
         "ours": lambda: ours.merge(pair, out),
         "cp": lambda: measure(["cp", pair[0], out]),
         "floor": lambda: measure([sys.executable, SCRIPTS / "io_floor.py", out, *pair]),
-        "crdt_merge": lambda: competitors.crdt_merge(pair, out, limit_s=LIMIT_S),
-        "crdt_merge_crdt": lambda: competitors.crdt_merge(pair, out, crdt=True, limit_s=LIMIT_S),
-        "mergekit_linear": lambda: competitors.mergekit(pair, out, limit_s=LIMIT_S),
-        "mergekit_ties": lambda: competitors.mergekit(pair, out, base=zero, limit_s=LIMIT_S),
+        "crdt_merge": lambda: competitors.crdt_merge(pair, out),
+        "crdt_merge_crdt": lambda: competitors.crdt_merge(pair, out, crdt=True),
+        "mergekit_linear": lambda: competitors.mergekit(pair, out),
+        "mergekit_ties": lambda: competitors.mergekit(pair, out, base=zero),
     }
     runs = alternate(jobs, report.arguments.rounds, prepare, may_fail=OTHER_TOOLS)
     costs = {name: compute_median(tool_runs) for name, tool_runs in runs.items()}

@@ -14,7 +14,7 @@ import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -76,11 +76,12 @@ def write(path: Path, entries: Sequence[Entry], *, value_seed: int, mask_seed: i
     entries = sorted(entries, key=lambda entry: (-DTYPE_BYTES[entry.dtype], entry.name))
     header = _encode_header(entries)
     pools = _sample_pools(value_seed, mask_seed, {entry.kind for entry in entries})
-    with path.open("wb", buffering=0) as file:
+    with path.open("wb") as file:
         file.write(header)
         for entry in entries:
             for piece in _iter_slices(entry, pools, 0 if mask_seed is None else mask_seed):
-                _write_all(file, piece)
+                file.write(piece.data)
+        file.flush()
         os.fsync(file.fileno())
     return path
 
@@ -148,10 +149,3 @@ def _encode_header(entries: Sequence[Entry]) -> bytes:
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text
-
-
-def _write_all(file: IO[bytes], values: Array) -> None:
-    """Write all values. A single unbuffered write may be partial, and takes 2 GB at most."""
-    unwritten = memoryview(np.ascontiguousarray(values)).cast("B")
-    while unwritten:
-        unwritten = unwritten[file.write(unwritten) :]

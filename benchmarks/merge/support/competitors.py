@@ -19,31 +19,27 @@ from benchmarks.merge.support.meter import Run, measure
 SCRIPTS = Path(__file__).parents[1] / "scripts"
 PACKAGES = ("crdt-merge[model]==0.11.0", "mergekit==0.1.5")
 OFFLINE = {"HF_HUB_OFFLINE": "1", "PYTHONPATH": ""}
+LIMIT_S = 300
 
 
 class Competitors:
-    """Runs the other tools in a virtual environment under `folder`."""
+    """Runs the other tools in a virtual environment under `folder`, which is created unless it exists."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._bin = folder / "venv" / "bin"
+        self._bin = ensure_environment(folder, packages=PACKAGES)
 
-    def install(self) -> None:
-        """Create the environment unless it exists."""
-        ensure_environment(self._folder, packages=PACKAGES)
-
-    def crdt_merge(self, inputs: Sequence[Path], out: Path, *, crdt: bool = False, limit_s: float = 600) -> Run:
+    def crdt_merge(self, inputs: Sequence[Path], out: Path, *, crdt: bool = False) -> Run:
         """Measure crdt-merge's weight average."""
         method = "crdt_merge" if crdt else "merge"
         script = [self._bin / "python", SCRIPTS / "run_crdt_merge.py", method, out, *inputs]
-        return measure(script, limit_s=limit_s, environment=OFFLINE)
+        return measure(script, limit_s=LIMIT_S, environment=OFFLINE)
 
-    def mergekit(self, inputs: Sequence[Path], out: Path, *, base: Path | None = None, limit_s: float = 600) -> Run:
+    def mergekit(self, inputs: Sequence[Path], out: Path, *, base: Path | None = None) -> Run:
         """Measure a `linear` merge, or `ties` with density 1 if there is a base. It writes `out/model.safetensors`."""
         config = out.with_suffix(".yaml")
         config.write_text(_format_config(inputs, base))
         command = [self._bin / "mergekit-pytorch", config, out, "--quiet"]
-        return measure(command, limit_s=limit_s, environment=OFFLINE)
+        return measure(command, limit_s=LIMIT_S, environment=OFFLINE)
 
 
 def _format_config(inputs: Sequence[Path], base: Path | None) -> str:

@@ -23,19 +23,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
+import psutil
+
 SAMPLE_EVERY_S = 0.02
 DROP_CACHES = Path("/proc/sys/vm/drop_caches")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Run:
-    """The cost and output of one command. `error` describes its failure, or is None if it exited with 0."""
+    """The cost of one command. `error` describes its failure, or is None if it exited with 0."""
 
     wall_s: float
     cpu_s: float
     peak_bytes: int
     error: str | None = None
-    stdout: str = ""
 
 
 def measure(
@@ -46,13 +47,13 @@ def measure(
     environment: Mapping[str, str] | None = None,
 ) -> Run:
     """Run a command until it exits or exceeds a limit. The default memory limit leaves 1 GiB available."""
-    limit_bytes = limit_bytes or _read_meminfo("MemAvailable") - (1 << 30)
-    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
+    limit_bytes = limit_bytes or psutil.virtual_memory().available - (1 << 30)
+    with tempfile.TemporaryFile() as errors:
         start_s = time.perf_counter()
         process = subprocess.Popen(
             [str(argument) for argument in command],
             stdin=subprocess.DEVNULL,
-            stdout=output,
+            stdout=subprocess.DEVNULL,
             stderr=errors,
             env=None if environment is None else {**os.environ, **environment},
             start_new_session=True,
@@ -60,16 +61,15 @@ def measure(
         try:
             peak_bytes, stop_reason = _watch(process.pid, start_s + limit_s, limit_bytes)
         finally:
-            _kill_group(process.pid)
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(process.pid, signal.SIGKILL)
         _, status, usage = os.wait4(process.pid, 0)
         wall_s = time.perf_counter() - start_s
         process.returncode = os.waitstatus_to_exitcode(status)
         error = None
         if stop_reason is not None or process.returncode != 0:
             error = stop_reason or f"exit code {process.returncode}: {_read_last_line(errors)}"
-        output.seek(0)
-        stdout = output.read().decode(errors="replace")
-    return Run(wall_s=wall_s, cpu_s=usage.ru_utime + usage.ru_stime, peak_bytes=peak_bytes, error=error, stdout=stdout)
+    return Run(wall_s=wall_s, cpu_s=usage.ru_utime + usage.ru_stime, peak_bytes=peak_bytes, error=error)
 
 
 def compute_median(runs: Sequence[Run]) -> Run:
@@ -113,7 +113,7 @@ def alternate(
 def warm_memory(num_bytes: int) -> None:
     """Flush pending writes, then touch up to `num_bytes` of free memory."""
     os.sync()
-    num_bytes = min(num_bytes, _read_meminfo("MemFree") - (1 << 29))
+    num_bytes = min(num_bytes, psutil.virtual_memory().free - (1 << 29))
     if num_bytes > 0:
         touch = "import sys; bytes([1]) * int(sys.argv[1])"
         subprocess.run([sys.executable, "-c", touch, str(num_bytes)], check=False)
@@ -173,16 +173,6 @@ def _read_private_bytes(pid: int) -> int:
     except (FileNotFoundError, ProcessLookupError):
         pass
     return total
-
-
-def _kill_group(pid: int) -> None:
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(pid, signal.SIGKILL)
-
-
-def _read_meminfo(field: str) -> int:
-    line = next(line for line in Path("/proc/meminfo").read_text().splitlines() if line.startswith(f"{field}:"))
-    return int(line.split()[1]) * 1024
 
 
 def _read_last_line(errors: IO[bytes]) -> str:

@@ -32,25 +32,14 @@ def main(num_values: int, seed: int, group_size: int, addresses: list[str]) -> N
     for line in sys.stdin:
         request = json.loads(line)
         if request["action"] == "change":
+            generator = torch.Generator().manual_seed(1000 * seed + request["round_index"])
             with averager.get_tensors() as (values,):
-                values.add_(
-                    torch.randn(
-                        num_values, generator=torch.Generator().manual_seed(1000 * seed + request["round_index"])
-                    )
-                    * 1e-3
-                )
+                values.add_(torch.randn(num_values, generator=generator) * 1e-3)
             reply({})
         elif request["action"] == "step":
-            group = averager.step(timeout=request["timeout_s"])
+            averager.step(timeout=request["timeout_s"])
             with averager.get_tensors() as (values,):
-                reply(
-                    {
-                        "group": 0 if group is None else len(group),
-                        "sample": values[:: max(1, num_values // 64)].tolist(),
-                    }
-                )
-        else:
-            reply({})
+                reply({"sample": values[:: max(1, num_values // 64)].tolist()})
 
 
 def reply(fields: dict[str, object]) -> None:

@@ -22,30 +22,24 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession
 from spikemesh.run.startup import connect_to_run, open_node
-from spikemesh.swarm.codec import TOP_K, QuantizedDelta, decode_ticket, encode_delta, sign_record
+from spikemesh.swarm.codec import decode_ticket, sign_record
 from spikemesh.swarm.crdt import Update
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.sync.peers import to_peer_address
-from testbed.deltas import select_top_k
+from testbed.simulator.fixtures import encode_changes
 
-TOPK_FRACTION = 0.25
 WEIGHT = 512
 
 
-def sample_delta(num_coordinates: int, fixed_point_exponent: int, seed: int, round_index: int) -> bytes:
+def sample_delta(num_coordinates: int, seed: int, round_index: int) -> bytes:
     """Encode a random update as a volunteer would: its largest values, quantized to 4 bits."""
     update = np.random.default_rng([seed, round_index]).standard_normal(num_coordinates, np.float32) * np.float32(1e-3)
-    indices = select_top_k(update, TOPK_FRACTION)
-    return encode_delta(
-        QuantizedDelta.from_values(update[indices], indices, num_coordinates, TOP_K, fixed_point_exponent)
-    )
+    return encode_changes(update)
 
 
 async def publish(session: NodeSession, seed: int, round_index: int) -> None:
     ledger = session.node.ledger
-    delta = await asyncio.to_thread(
-        sample_delta, ledger.num_coordinates, ledger.genesis.fixed_point_exponent, seed, round_index
-    )
+    delta = await asyncio.to_thread(sample_delta, ledger.num_coordinates, seed, round_index)
     update = Update(
         run_id=ledger.run_id,
         signer=session.node.id,
