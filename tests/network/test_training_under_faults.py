@@ -19,6 +19,7 @@ import pytest
 
 import spikemesh
 from spikemesh.lm.create import create_run
+from spikemesh.lm.presets import load_preset
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.demo.processes import LocalSwarm
 from testbed.network.lab import PUBLIC_PORT, Host, Lab, both_ways
@@ -56,7 +57,7 @@ def create_long_run(folder: Path) -> None:
         "train.inner_steps": 25,
         "train.learning_rate": 0.003,
     }
-    create_run(run, data=folder / "text", name="script", preset="tiny", seed=0, overrides=overrides)
+    create_run(run, data=folder / "text", name="script", preset=load_preset("tiny", overrides), seed=0)
 
 
 def test_five_volunteers_converge_through_network_faults(lab: Lab, stack: ExitStack, tmp_path: Path) -> None:

@@ -25,11 +25,7 @@ from spikemesh.checkpoint.hf import model_config
 from spikemesh.checkpoint.io.destination import check_destination, require_inputs_kept
 from spikemesh.checkpoint.io.filenames import choose_output_stem
 from spikemesh.checkpoint.io.loader import find_checkpoint
-from spikemesh.checkpoint.io.state_dict import (
-    is_torch_tensor,
-    make_array,
-    require_numpy_dtypes,
-)
+from spikemesh.checkpoint.io.state_dict import is_torch_tensor, make_array, require_numpy_dtypes
 from spikemesh.checkpoint.io.tiles import Bytes
 from spikemesh.checkpoint.io.writer import CheckpointWriter
 from spikemesh.checkpoint.plan.auxiliary import choose_aux_folder, describe_omitted_config

@@ -17,26 +17,17 @@ import numpy.typing as npt
 
 from spikemesh.errors import MissingPackage, ModelMismatch
 from spikemesh.lm.data import Corpus, Text, TokenizedText, take_spaced_pieces
-from spikemesh.lm.dataset_setup import (
-    NewDataset,
-    make_run_dataset,
-)
+from spikemesh.lm.dataset_setup import NewDataset, make_run_dataset
 from spikemesh.lm.family import Family
 from spikemesh.lm.plan.size import estimate_footprint
-from spikemesh.lm.presets import (
-    Preset,
-    load_preset,
-)
+from spikemesh.lm.presets import Preset
 from spikemesh.lm.reference import compute_reference_losses
 from spikemesh.lm.registry import explain_errors, pack_files
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.tokenizer.library import learn_tokenizer
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_cpu_worker_bytes, estimate_scoring_bytes
 from spikemesh.run.costs.capacity import check_initial_weights_fit, check_new_run
-from spikemesh.run.create import (
-    ADMIN_KEEP_GB,
-    write_run_folder,
-)
+from spikemesh.run.create import ADMIN_KEEP_GB, write_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import TensorFileLayout
 from spikemesh.swarm.codec.records import MAX_PACKED_FILES_BYTES
@@ -79,9 +70,8 @@ def create_run(
     *,
     data: Path | Corpus | None,
     name: str,
-    preset: str | Path | Preset,
+    preset: Preset,
     seed: int,
-    overrides: Mapping[str, object] = {},
     node_options: Mapping[str, object] = {},
     public: bool = False,
     progress: Progress = SILENT,
@@ -93,15 +83,14 @@ def create_run(
         data: The path of the dataset, or a sample of it, for the tokenizer, the initialization and the validation set.
             None is the source code of Python's standard library. Workers train on the dataset unless it is local.
         name: The run's human-readable name.
-        preset: The name of a built-in preset, the path of a TOML file, or a model with its configs.
+        preset: The model and its configs.
         seed: The random seed of the initial weights.
-        overrides: Values that replace those of a named preset, by keys such as `model.d_model`.
         node_options: Options to save in the `config.toml` of the founder's node.
         public: Whether anybody may contribute as a guest, whose updates the founder's node screens.
         progress: Receives progress updates.
 
     Raises:
-        ValueError: If the preset or an override is invalid.
+        ValueError: If a private run sets the length of guests' rounds.
         ModelMismatch: If the model cannot be trained together.
         TicketError: If the folder already holds a run.
         MissingPackage: If a tokenizer must be learned, but the `tokenizers` library is not installed.
@@ -109,11 +98,10 @@ def create_run(
         SpikemeshError: If there is too little memory to initialize the weights.
     """
     folder.require_new()
-    configs = preset if isinstance(preset, Preset) else load_preset(preset, overrides)
-    family = configs.family
-    train = configs.train
-    check_new_model(folder, configs, public=public)
-    _check_capacity(folder, configs, node_options)
+    family = preset.family
+    train = preset.train
+    check_new_model(folder, preset, public=public)
+    _check_capacity(folder, preset, node_options)
     if isinstance(data, Corpus):
         corpus = data
     else:
@@ -133,7 +121,7 @@ def create_run(
             tensors = family.iter_initial_tensors(text, seq_len=train.seq_len, seed=seed)
             return write_weights_blob(store, family, tensors, progress)
 
-    description = _describe_run(Preset(family, train, configs.outer), dataset)
+    description = _describe_run(Preset(family, train, preset.outer), dataset)
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
     return TokenizerFit(len(family.tokenizer), family.vocab_size, text.bytes_per_token)
 

@@ -114,7 +114,7 @@ class SavedModel:
         if not self.fits_runtime:
             raise ModelMismatch(
                 f"{what} relies on the C runtime, which computes other losses than this model's torch module.",
-                hint="Repeat your edits to the module in runtime/spikemesh.h, and install spikemesh again. "
+                hint="Repeat your edits to the module in runtime/spikemesh.c, and install spikemesh again. "
                 "`spikemesh.open(FOLDER).load_model()` returns a run's weights without that.",
             )
         self.weights.check_quantizable(weight_format)

@@ -54,8 +54,8 @@ from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.service import DeferredHandler
 from spikemesh.swarm.transport import PeerAddress, RateLimiter
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, Vector
+from spikemesh.utils.files.atomic import discard
 from spikemesh.utils.files.lock import find_unsafe_filesystem
-from spikemesh.utils.system.files import remove_file
 from spikemesh.utils.units import format_duration, quote_path
 
 if TYPE_CHECKING:
@@ -241,8 +241,7 @@ async def _listen(
         yield transport
     finally:
         await transport.close()
-        with contextlib.suppress(OSError):  # Do not mask the original error if the disk is full or read-only.
-            remove_file(folder.ticket_path, missing_ok=True)
+        discard(folder.ticket_path)  # Do not mask the original error if the disk is full or read-only.
 
 
 def _save_choices(folder: RunFolder, config: NodeConfig, origin: Origin | None) -> None:

@@ -34,15 +34,7 @@ from spikemesh.utils.files.atomic import discard_tree, remove_abandoned, replace
 from spikemesh.utils.files.lock import mark_in_use
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.safetensors_header import Entry, pack_header
-from spikemesh.utils.system.files import (
-    open_direct,
-    open_file,
-    preallocate,
-    sync_file,
-    sync_path,
-    temp_path,
-    write_at,
-)
+from spikemesh.utils.system.files import open_direct, open_file, preallocate, sync_file, sync_path, temp_path, write_at
 from spikemesh.utils.system.memory import available_memory_bytes
 
 PAGE_CACHE_FRACTION = 0.25

@@ -50,14 +50,7 @@ from spikemesh.swarm.codec import (
     select_groups,
     sum_squares,
 )
-from spikemesh.utils.coordinates import (
-    LrMultiplier,
-    Vector,
-    divide_by_lr,
-    is_finite,
-    iter_tiles,
-    multiply_by_lr,
-)
+from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, is_finite, iter_tiles, multiply_by_lr
 from spikemesh.utils.files.scratch import Scratch
 
 Floats = npt.NDArray[np.float32]

@@ -134,7 +134,7 @@ def _count_open_pieces(piece_text_bytes: float) -> int:
     return min(num_wanted, MAX_OPEN_PIECES, math.ceil(MAX_PIECE_BYTES / piece_text_bytes))
 
 
-def estimate_plain_dataset(file_bytes: int, compression: float = 1.0) -> DatasetEstimate:
-    """Estimate the costs of a remote dataset of which only the size is known. By default, it is plain text."""
+def estimate_plain_dataset(file_bytes: int) -> DatasetEstimate:
+    """Estimate the costs of a remote dataset of plain text, of which only the size is known."""
     listing = Listing(origin=Web(), column="", train=(DataFile("text", file_bytes),))
-    return estimate_dataset(listing, compression * file_bytes)
+    return estimate_dataset(listing, float(file_bytes))

@@ -418,7 +418,7 @@ def _list_dataset_inputs(dataset: DatasetEstimate | None) -> tuple[Input, ...]:
         return ()
     return (
         Input("dataset", dataset.file_bytes / 1e9, "GB", "measured", "in its training files, as listed or given"),
-        Input("compression", dataset.compression, "bytes of text per byte", "estimated", "from a sample, or as given"),
+        Input("compression", dataset.compression, "bytes of text per byte", "estimated", "from a sample"),
     )
 
 

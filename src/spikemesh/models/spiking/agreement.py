@@ -74,15 +74,15 @@ class Agreement(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def compare_with_cpu(family: Family, train_config: TrainConfig, plan: DevicePlan, *, seed: int = 0) -> Agreement:
+def compare_with_cpu(family: Family, train_config: TrainConfig, plan: DevicePlan) -> Agreement:
     """Compute a loss, its gradient and an optimizer step, both as `plan` says and on the CPU in fp32.
 
     Raises:
         InsufficientMemory: Even the small model does not fit on the device.
     """
-    tokens = _make_text(seed)
+    tokens = _make_text()
     batch = Batch(torch.from_numpy(tokens))
-    module = _make_model(family.config, tokens, seed)
+    module = _make_model(family.config, tokens)
     small = type(family)(module.config)
     reference = DeviceModel(small, module, DevicePlan(micro_batch=NUM_SEQUENCES))
     expected_loss, gradients = _compute_gradients(reference, batch)
@@ -103,7 +103,7 @@ def compare_with_cpu(family: Family, train_config: TrainConfig, plan: DevicePlan
     )
 
 
-def _make_model(config: ModelConfig, tokens: Tokens, seed: int) -> SpikingLM:
+def _make_model(config: ModelConfig, tokens: Tokens) -> SpikingLM:
     """Return a small model with the parts of `config`, on which rounding has little effect.
 
     It has one block, because each further block would amplify that effect. Its weights are exact in half precision.
@@ -122,17 +122,17 @@ def _make_model(config: ModelConfig, tokens: Tokens, seed: int) -> SpikingLM:
         embedding_divisor=min(config.embedding_divisor, 2),
         copy_length=config.copy_length,
     )
-    model = initialize(small, tokens[:, :-1], seed=seed)
+    model = initialize(small, tokens[:, :-1], seed=0)
     # With logits around 0, the terms in the gradient of the copy head's damping would cancel, and leave only noise.
     model.head.w_out.weight.detach().abs_()
     return model.bfloat16().float()
 
 
-def _make_text(seed: int) -> Tokens:
+def _make_text() -> Tokens:
     """Return sequences of a few words in random order, which give the copy head something to find."""
     words = [b"the ", b"spike ", b"of ", b"a ", b"Neuron ", b"fires, ", b"leaks.\n", b"42\n"]
     size = NUM_SEQUENCES * (SEQ_LEN + 1)
-    indices = np.random.default_rng(seed).integers(len(words), size=size)
+    indices = np.random.default_rng(0).integers(len(words), size=size)
     text = b"".join(words[index] for index in indices)
     return np.array(list(text[:size]), np.int64).reshape(NUM_SEQUENCES, -1)
 

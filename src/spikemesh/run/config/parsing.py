@@ -185,11 +185,10 @@ def normalize_bucket_url(location: str | Path) -> str:
     return text if "://" in text else str(Path(os.path.expanduser(text)).absolute())  # noqa: PTH111  It never raises.
 
 
-def check_seed(seed: int) -> int:
+def check_seed(seed: int) -> None:
     """Check that `seed` is an unsigned 64-bit integer."""
     if not isinstance(seed, Integral) or not 0 <= seed <= MAX_SEED:
         raise ValueError(f"expected a seed from 0 to {MAX_SEED}, got {seed!r:.80}")
-    return seed
 
 
 def parse_tokens(value: int | float | str) -> int:

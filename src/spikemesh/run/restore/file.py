@@ -21,7 +21,6 @@ from __future__ import annotations
 import contextlib
 import zipfile
 from collections.abc import Iterator
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -39,14 +38,14 @@ from spikemesh.run.restore.points import (
     read_summary,
 )
 from spikemesh.swarm.codec import compute_run_id, decode_buffers, decode_stored_manifest, max_buffer_bytes
-from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES, decode_chunk, encode_chunk
+from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES, encode_chunk
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, decode_stored_roster, encode_roster
 from spikemesh.swarm.codec.manifests import MAX_MANIFEST_BYTES
 from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, PageIndex, unpack_records
-from spikemesh.swarm.crdt import Accumulator, ArrayChunk, Buffers, Genesis, RecordSet, Replica
-from spikemesh.swarm.crdt.accumulator import ChunkValues
+from spikemesh.swarm.crdt import Accumulator, Buffers, Genesis, RecordSet, Replica
 from spikemesh.swarm.crdt.buffers import NO_BUFFERS, compute_model_digest
 from spikemesh.swarm.crdt.history import pack_records
+from spikemesh.swarm.ledger.chunks import EncodedChunk
 from spikemesh.swarm.store import get_blob_path
 from spikemesh.swarm.store.blobs import read_verified
 from spikemesh.utils.coordinates import compute_chunk_sizes
@@ -123,23 +122,6 @@ def _read_stored_page(folder: Path, page_hash: bytes) -> Blob | None:
     return None
 
 
-@dataclass(frozen=True, eq=False)
-class _ArchivedChunk:
-    """A chunk that is decoded from the archive on each access, so that the whole sum is never in memory."""
-
-    archive: zipfile.ZipFile
-    index: int
-    size: int
-
-    @property
-    def values(self) -> ChunkValues:
-        return decode_chunk(read_member(self.archive, f"chunks/{self.index}", MAX_CHUNK_BYTES), self.size)
-
-    @property
-    def digest(self) -> bytes:
-        return ArrayChunk(self.values).digest
-
-
 @contextlib.contextmanager
 def open_sum(path: Path, genesis: Genesis) -> Iterator[Accumulator]:
     """Verify the model in a restore point, and yield its accumulator, which reads from the file inside the block.
@@ -150,7 +132,8 @@ def open_sum(path: Path, genesis: Genesis) -> Iterator[Accumulator]:
     """
     with _open_for_run(path, genesis) as archive:
         sizes = compute_chunk_sizes(genesis.num_coordinates).tolist()
-        chunks = tuple(_ArchivedChunk(archive, index, size) for index, size in enumerate(sizes))
+        readers = (partial(read_member, archive, f"chunks/{index}", MAX_CHUNK_BYTES) for index in range(len(sizes)))
+        chunks = tuple(map(EncodedChunk, readers, sizes))
         accumulator = Accumulator(genesis.num_coordinates, chunks)
         digest = compute_model_digest(accumulator.digest, _read_buffers(archive, genesis))
         if digest.hex() != read_summary(archive).digest:

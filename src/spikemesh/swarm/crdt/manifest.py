@@ -245,14 +245,14 @@ class Manifest:
     def _make_entry(self, position: int, record: Record) -> Entry:
         return Entry(position, record.with_share(self.body.get_share(position)), self.get_removal(position))
 
-    def iter_entries(self, start: int = 0, stop: int | None = None) -> Iterator[Entry]:
-        """Yield the history from position `start` up to `stop`."""
-        records = self.history.iter_range(start, len(self.history) if stop is None else stop)
+    def iter_entries(self, start: int = 0) -> Iterator[Entry]:
+        """Yield the history from position `start` on."""
+        records = self.history.iter_range(start, len(self.history))
         for position, record in enumerate(records, start):
             yield self._make_entry(position, record)
 
     def iter_backward(self, start: int = 0, stop: int | None = None) -> Iterator[Entry]:
-        """Like `iter_entries`, but newest first."""
+        """Yield the history from position `start` up to `stop`, newest first."""
         for position in reversed(range(start, len(self.history) if stop is None else stop)):
             yield self.get_entry(position)
 

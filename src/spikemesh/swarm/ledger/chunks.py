@@ -86,14 +86,14 @@ class ChunkPool:
         """
         sizes = compute_chunk_sizes(num_coordinates).tolist()
         opened = (
-            _SealedChunk(partial(read_blob, ref.hash), size) if ref.num_bytes else get_zero_chunk(size)
+            EncodedChunk(partial(read_blob, ref.hash), size) if ref.num_bytes else get_zero_chunk(size)
             for ref, size in zip(chunks, sizes, strict=True)
         )
         return Accumulator(num_coordinates, tuple(opened), self.add)
 
     def detach(self, accumulator: Accumulator) -> Accumulator:
         """Return an equal accumulator that no longer reads blobs, which a newer manifest would delete."""
-        chunks = (self.add(chunk.values) if isinstance(chunk, _SealedChunk) else chunk for chunk in accumulator.chunks)
+        chunks = (self.add(chunk.values) if isinstance(chunk, EncodedChunk) else chunk for chunk in accumulator.chunks)
         return replace(accumulator, chunks=tuple(chunks))
 
 
@@ -116,7 +116,9 @@ class _SpilledChunk:
 
 
 @dataclass(frozen=True, eq=False)
-class _SealedChunk:
+class EncodedChunk:
+    """A chunk that is read and decoded on each access, so that the whole sum is never in memory."""
+
     read: Callable[[], Blob]
     size: int
 

@@ -252,22 +252,21 @@ class Ledger:
 
     # --- Decisions and manifests
 
-    def add_decisions(self, decisions: Iterable[Decision]) -> bool:
-        """Add verified decisions, and drop the tail's updates that they exclude. Return whether any was new.
+    def add_decisions(self, decisions: Iterable[Decision]) -> None:
+        """Add verified decisions, and drop the tail's updates that they exclude.
 
         Raises:
             InvalidData: The roster would become too large. Nothing is changed.
         """
         records = self._with_decisions(decisions)
         if records is self.stored_records:
-            return False
+            return
         if self.is_damaged:
             # There is no model to update, but the node needs the decisions to verify the manifest that will repair it.
             self._save(records, {})
             self.replica = Replica(RecordSet(records.roster, self.manifest), self.replica.accumulator)
         else:
             self._switch_to(records)
-        return True
 
     def _with_decisions(self, decisions: Iterable[Decision]) -> RecordSet:
         """Return the stored record set with these decisions. Nothing is saved yet."""

@@ -117,7 +117,8 @@ class Sealer:
             return False
         identity = self._context.identity
         draft = seal(records, identity.id, ledger.store.blobs.has)
-        draft = _with_curve(draft, extend_curve(records.curve, self._list_new_points(records)))
+        curve = extend_curve(records.curve, self._list_new_points(records))
+        draft = make_manifest(replace(draft.body, curve=curve), draft.history)
         try:
             return ledger.adopt(sign_draft(ledger, draft, ledger.seal(draft), identity))
         except (BlobMissing, StoreCorrupt) as error:
@@ -224,10 +225,6 @@ def sign_draft(
     buffers = ledger.seal_buffers(draft, restored)
     body = replace(draft.body, chunks=chunks, buffers=buffers, curve=_cut_curve(ledger, draft))
     return Manifest(sign_manifest(body, ledger.genesis, key.private_key), draft.history)
-
-
-def _with_curve(draft: Manifest, curve: Curve) -> Manifest:
-    return make_manifest(replace(draft.body, curve=curve), draft.history)
 
 
 def _cut_curve(ledger: Ledger, draft: Manifest) -> Curve:

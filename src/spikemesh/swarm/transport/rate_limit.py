@@ -15,14 +15,13 @@ BURST_S = 0.25
 """After a pause, up to this many seconds' worth of bytes may be sent at once."""
 
 
-def check_max_mbit(mbit: float) -> float:
-    """Return `mbit` if it is a valid upload limit in Mbit/s (0 means unlimited). Otherwise raise `ValueError`."""
+def check_max_mbit(mbit: float) -> None:
+    """Raise `ValueError` unless `mbit` is a valid upload limit in Mbit/s (0 means unlimited)."""
     if mbit and not MIN_MBIT <= mbit < math.inf:
         raise ValueError(
             f"expected 0 (unlimited) or at least {MIN_MBIT} Mbit/s, got {mbit:g}. At a lower rate, peers time out "
             "before an update arrives."
         )
-    return mbit
 
 
 class RateLimiter:

@@ -8,7 +8,7 @@ from typing import Any
 
 import typer
 
-from spikemesh.errors import CheckpointError, require_extras
+from spikemesh.errors import CheckpointError
 from spikemesh.lm.presets import PRESET_NAMES
 from spikemesh.run.config import parsing
 from spikemesh.ui.cli.arguments import usage_errors
@@ -48,7 +48,6 @@ DATA_FORMATS_HELP = (
     "hf:OWNER/NAME[:CONFIG[:SPLIT]] streams a Hugging Face dataset. An HTTPS or public S3 URL may have a range of "
     'numbers, as in "https://example.org/part-{000..031}.parquet", with the quotes.'
 )
-DATA_HELP = f"{DATA_FORMATS_HELP} Default: the source code of Python's standard library."
 
 COLUMN_HELP = "Column of a table that holds the text or the chat turns."
 ACCEPT_DATA_OPTION = typer.Option(
@@ -75,25 +74,6 @@ EVAL_DATA_HELP = (
     "Private text on which a sealer screens guests' updates, and on which `spikemesh admin` measures the "
     "loss. Default: random parts of the dataset."
 )
-
-
-DASHBOARD_BIND_HELP = (
-    "Address of the dashboard. Default: 127.0.0.1 with the first free port from 8470. Any other IP address needs a "
-    "secret token in the environment variable SPIKEMESH_DASHBOARD_TOKEN."
-)
-
-
-def start_dashboard(context: typer.Context, folder: Path, bind: str | None) -> str:
-    """Serve the dashboard of the node in `folder` until the subcommand ends, and return its URL without the token."""
-    require_extras("dashboard", what="the dashboard")
-    from spikemesh.ui.dashboard import serve_dashboard
-    from spikemesh.ui.dashboard.server import check_access
-
-    token = os.environ.get("SPIKEMESH_DASHBOARD_TOKEN") or None
-    with usage_errors():
-        check_access(bind, token)
-    url = context.with_resource(serve_dashboard(folder, bind, token))
-    return url if token is None else f"{url.partition('?')[0]}?token=$SPIKEMESH_DASHBOARD_TOKEN"
 
 
 PRESET_HELP = (

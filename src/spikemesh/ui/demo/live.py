@@ -18,9 +18,9 @@ from rich.table import Table
 from rich.text import Text
 
 from spikemesh.run.monitor.statistics import NodeStatistics
-from spikemesh.ui.display.formatting import format_bpb, format_compact, format_log_time
+from spikemesh.ui.display.formatting import format_compact, format_log_time
 from spikemesh.ui.display.progress import LINE_PERIOD_S
-from spikemesh.utils.units import format_count, format_token_progress
+from spikemesh.utils.units import format_count, format_token_progress, nats_to_bits
 
 
 class Row(NamedTuple):
@@ -87,5 +87,5 @@ def summarize(rows: Sequence[Row]) -> str:
     parts = [format_count(len(workers), "guest"), f"round {newest.num_pools}"]
     parts.append(format_token_progress(newest.num_tokens, newest.budget_tokens))
     if losses := [worker.loss for worker in workers if worker.loss is not None]:
-        parts.append(f"loss {format_bpb(sum(losses) / len(losses))} bpb")
+        parts.append(f"loss {nats_to_bits(sum(losses) / len(losses)):.3f} bpb")
     return " · ".join(parts)

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.lm.create import create_run
-from spikemesh.lm.presets import DEFAULT_PRESET
+from spikemesh.lm.presets import DEFAULT_PRESET, load_preset
 from spikemesh.models.generation import load_generator
 from spikemesh.models.loading import SavedModel
 from spikemesh.run.config.site_config import About, SiteConfig
@@ -64,7 +64,8 @@ def run_demo(folder: Path) -> None:
     organizer = RunFolder(folder / ORGANIZER)
     with show_progress() as progress:
         progress.begin("creating a public run", 0)
-        create_run(organizer, data=None, name="demo", preset=DEFAULT_PRESET, seed=0, public=True, progress=progress)
+        preset = load_preset(DEFAULT_PRESET)
+        create_run(organizer, data=None, name="demo", preset=preset, seed=0, public=True, progress=progress)
         site = create_site(organizer, Draft(SiteConfig(about=ABOUT), release=None, packages=NO_PACKAGES))
 
     console = Console(highlight=False)

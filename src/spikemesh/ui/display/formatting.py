@@ -5,8 +5,6 @@ from __future__ import annotations
 import unicodedata
 from collections.abc import Sequence
 
-from spikemesh.utils.units import nats_to_bits
-
 BARS = "▁▂▃▄▅▆▇█"
 REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 
@@ -32,11 +30,6 @@ def format_log_time(seconds: float) -> str:
     """Format the elapsed time that starts a log line, such as `[  3:07]`."""
     minutes, rest = divmod(max(0, int(seconds)), 60)
     return f"[{minutes:>3}:{rest:02}]"
-
-
-def format_bpb(loss_nats: float) -> str:
-    """Format a loss in nats per byte as bits per byte, without the unit."""
-    return f"{nats_to_bits(loss_nats):.3f}"
 
 
 def format_percent(fraction: float, decimals: int = 1) -> str:

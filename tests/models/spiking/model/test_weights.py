@@ -40,8 +40,7 @@ def test_dense_matrices_are_balanced_and_have_the_density(config: ModelConfig) -
         assert (dense[name].sum(1) == matrix.fan_in).all()
         assert dense[name].mean() == (1 if matrix.role is Role.HEAD else 0.25)
         assert np.array_equal(dense[name], other[name]) == (matrix.role is Role.HEAD)
-    matrices = [dense[name].ravel() for name in config.layout.matrices]
-    assert config.layout.density == pytest.approx(np.concatenate(matrices).mean())
+    assert config.layout.num_synapses == sum(np.count_nonzero(dense[name]) for name in config.layout.matrices)
 
 
 def test_zero_valued_synapse_is_kept(model: SpikingLM, config: ModelConfig) -> None:

@@ -23,7 +23,6 @@ from spikemesh.utils.progress import SILENT, Progress
 
 if TYPE_CHECKING:
     from spikemesh.models.spiking.model import ModelWeights
-    from spikemesh.models.spiking.model.quantization import WeightFormat
 
 MAX_BYTES = 1000
 """The longest text to record. Plots of longer texts are unreadable."""
@@ -85,7 +84,6 @@ def watch(
     num_bytes: int,
     temperature: float = 0.7,
     seed: int = 0,
-    weight_format: WeightFormat = "float",
     progress: Progress = SILENT,
 ) -> SpikeTrace:
     """Generate up to `num_bytes` bytes after `prompt` and record the model's activity.
@@ -95,7 +93,6 @@ def watch(
     Args:
         weights: The model.
         prompt: The start of the text. It may be empty, or end anywhere.
-        weight_format: `int8` or `int4` quantizes the weights before the model runs. `float` leaves them unchanged.
 
     Raises:
         ValueError: The prompt and the output together exceed `MAX_BYTES`.
@@ -106,7 +103,7 @@ def watch(
 
     check_sampling_options(num_bytes=num_bytes, temperature=temperature)
     check_length(prompt, num_bytes)
-    session = Runtime(weights, weight_format=weight_format).new_session()
+    session = Runtime(weights).new_session()
     sampler = Sampler(temperature=temperature, random_state=seed)
 
     ids: list[int] = []

@@ -115,11 +115,6 @@ class ModelLayout:
         """The number of trainable parameters in matrices."""
         return sum(math.prod(self.compact_shapes[name]) for name in self.matrices)
 
-    @property
-    def density(self) -> float:
-        """The fraction of the entries of all matrices that are trainable."""
-        return self.num_synapses / sum(math.prod(self.tensor_shapes[name]) for name in self.matrices)
-
     def tensor_specs(self) -> tuple[TensorSpec, ...]:
         """Return the layout of the flat parameter vector: the compact tensors in name order."""
         shapes = sorted(self.compact_shapes.items())

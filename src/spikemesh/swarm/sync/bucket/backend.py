@@ -32,8 +32,8 @@ from spikemesh.utils.files.scratch import Blob
 class BucketConfig:
     """Time between polls. It starts at `period_s`, and doubles up to `max_period_s` while polls find nothing new."""
 
-    period_s: float = 5.0
-    max_period_s: float = 60.0
+    period_s: float
+    max_period_s: float
 
 
 class BucketBackend:
@@ -43,13 +43,11 @@ class BucketBackend:
         error: Why the latest poll or upload failed, or None if it succeeded.
     """
 
-    def __init__(
-        self, *, context: NodeContext, client: BucketClient, rng: random.Random, config: BucketConfig | None = None
-    ) -> None:
+    def __init__(self, *, context: NodeContext, client: BucketClient, rng: random.Random, config: BucketConfig) -> None:
         self._context = context
         self._client = client
         self._rng = rng
-        self._config = config or BucketConfig()
+        self._config = config
 
         self._blobs = BucketBlobs(context, client)
         self._records = BucketRecords(context, client, self._blobs, rng)
@@ -130,9 +128,9 @@ class BucketBackend:
         if self.error is None:  # Otherwise, only a poll can tell what the bucket lacks, and whether it is back.
             await self._record_outcome(self._upload_own())
 
-    async def upload_state(self) -> bool:
-        """Upload this node's decisions and manifest now. Return False if the bucket is unavailable."""
-        return await self._record_outcome(self._upload_state())
+    async def upload_state(self) -> None:
+        """Upload this node's decisions and manifest now."""
+        await self._record_outcome(self._upload_state())
 
     async def repair(self) -> None:
         """Upload some objects again that were reported or found damaged. This can be slow, so `sync` does not wait.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from functools import partial
 from pathlib import Path
@@ -10,12 +11,18 @@ from typing import Annotated
 
 import typer
 
+from spikemesh.errors import require_extras
 from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.cli.arguments import refuse_options
-from spikemesh.ui.cli.options import DASHBOARD_BIND_HELP, NODE_ARGUMENT, require_new_file, start_dashboard
+from spikemesh.ui.cli.arguments import refuse_options, usage_errors
+from spikemesh.ui.cli.options import NODE_ARGUMENT, require_new_file
 from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.system.process import INTERRUPT_POLL_S, treat_termination_as_interrupt
+
+BIND_HELP = (
+    "Address of the dashboard. Default: 127.0.0.1 with the first free port from 8470. Any other IP address needs a "
+    "secret token in the environment variable SPIKEMESH_DASHBOARD_TOKEN."
+)
 
 _report_option = partial(typer.Option, rich_help_panel="Save a report")
 
@@ -23,7 +30,7 @@ _report_option = partial(typer.Option, rich_help_panel="Save a report")
 def dashboard(
     context: typer.Context,
     folder: Annotated[Path | None, NODE_ARGUMENT] = None,
-    bind: Annotated[str | None, typer.Option(help=DASHBOARD_BIND_HELP, metavar="IP:PORT")] = None,
+    bind: Annotated[str | None, typer.Option(help=BIND_HELP, metavar="IP:PORT")] = None,
     report: Annotated[
         Path | None, _report_option(metavar="FILE", help="Save the page as this HTML file instead of serving it.")
     ] = None,
@@ -49,7 +56,7 @@ def dashboard(
     if report is None:
         refuse_options(context, ["sample", "force"], "applies only with --report")
         RunFolder.open_existing(folder)
-        url = start_dashboard(context, folder, bind)
+        url = _start_server(context, folder, bind)
         print(f"dashboard {url}\nPress Ctrl-C to stop.", flush=True)
         _wait_for_stop_signal()
         return
@@ -65,6 +72,19 @@ def dashboard(
     require_new_file(report, force=force)
     write_report(folder, report, with_sample=sample)
     print(f"wrote {escape_name(report)}")
+
+
+def _start_server(context: typer.Context, folder: Path, bind: str | None) -> str:
+    """Serve the dashboard of the node in `folder` until the subcommand ends, and return its URL without the token."""
+    require_extras("dashboard", what="the dashboard")
+    from spikemesh.ui.dashboard import serve_dashboard
+    from spikemesh.ui.dashboard.server import check_access
+
+    token = os.environ.get("SPIKEMESH_DASHBOARD_TOKEN") or None
+    with usage_errors():
+        check_access(bind, token)
+    url = context.with_resource(serve_dashboard(folder, bind, token))
+    return url if token is None else f"{url.partition('?')[0]}?token=$SPIKEMESH_DASHBOARD_TOKEN"
 
 
 def _wait_for_stop_signal() -> None:

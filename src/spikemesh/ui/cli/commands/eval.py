@@ -10,12 +10,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from spikemesh.ui.cli.options import (
-    COLUMN_HELP,
-    DATA_FORMATS_HELP,
-    JSON_OPTION,
-    MODEL_ARGUMENT,
-)
+from spikemesh.ui.cli.options import COLUMN_HELP, DATA_FORMATS_HELP, JSON_OPTION, MODEL_ARGUMENT
 from spikemesh.ui.cli.render.text import escape_name, print_json
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import ID_DIGITS, format_count

@@ -20,7 +20,7 @@ from spikemesh.ui.cli.options import (
     ACCEPT_DATA_OPTION,
     BUCKET_HELP,
     COLUMN_HELP,
-    DATA_HELP,
+    DATA_FORMATS_HELP,
     EVAL_DATA_HELP,
     FAMILY_OPTION,
     PRESET_HELP,
@@ -54,7 +54,8 @@ def init(
             metavar="DATASET",
             help="The run's dataset, which all workers stream. If it is local, only your node trains on it, and other "
             "workers bring their own. A sample of it gives the tokenizer, the initial firing rates and the validation "
-            f"set. Repeat the option for several URLs. {DATA_HELP}",
+            f"set. Repeat the option for several URLs. {DATA_FORMATS_HELP} Default: the source code of Python's "
+            "standard library.",
         ),
     ] = None,
     column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
@@ -199,8 +200,7 @@ def init(
             on_notice=print,
             on_tokenizer=_print_tokenizer,
         )
-    genesis = run.read_genesis()
-    if genesis.is_public and genesis.budget_tokens is not None:
+    if run.read_genesis().is_public:
         # Every guest downloads a member's updates, whose rounds count steps. With a fast card, they would need several
         # times the traffic of all pools. The organizer therefore trains in a second node, as a guest.
         run.write_config(run.read_config().with_options({"train": False}))

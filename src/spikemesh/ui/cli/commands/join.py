@@ -27,13 +27,7 @@ from spikemesh.run.join import prepare_join, run_node
 from spikemesh.run.stop import watch_for_stop
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.name_prompt import ask_for_name
-from spikemesh.ui.cli.options import (
-    check_threads,
-    complete_device,
-    parse_bucket_urls,
-    parse_node_options,
-    parse_relays,
-)
+from spikemesh.ui.cli.options import check_threads, complete_device, parse_bucket_urls, parse_node_options, parse_relays
 from spikemesh.ui.cli.render.node import print_events
 from spikemesh.ui.cli.shutdown import STOP_SIGNALS, graceful_shutdown
 from spikemesh.ui.display.progress import show_progress

@@ -66,30 +66,22 @@ def print_events(folder: RunFolder, *, json_lines: bool) -> Iterator[Listener]:
         json_lines: Print every event as a line of JSON.
     """
 
-    def filter_events(show: Listener) -> Listener:
-        def listen(event: Notice) -> None:
-            if event.level != "debug":
-                show(event)
-
-        return listen
-
     def format_line(event: Notice) -> str:
         return encode_event(event).decode() if json_lines else _format_event(event, folder) + "\n"
 
     def print_line(event: Notice) -> None:
-        output.write(format_line(event))
+        if json_lines or event.level != "debug":
+            output.write(format_line(event))
 
     hint = f"The events are in {LOG_NAME} in the node's folder."
     gap = Notice.warning(Code.OUTPUT_DROPPED, "some output was dropped, because nothing was reading it", hint=hint)
     output = NodeOutput(lambda: format_line(gap))
     try:
-        if json_lines:
-            yield print_line
-        elif enable_escapes(sys.stdout):
+        if not json_lines and enable_escapes(sys.stdout):
             with _print_with_status_line(folder, output) as show:
-                yield filter_events(show)
+                yield show
         else:
-            yield filter_events(print_line)
+            yield print_line
     finally:
         output.finish()
 
@@ -110,6 +102,8 @@ def _print_with_status_line(folder: RunFolder, output: NodeOutput) -> Iterator[L
                     line.show([*map(escape_name, describe_progress(statistics).fields["parts"])])
 
     def show(event: Notice) -> None:
+        if event.level == "debug":
+            return
         if event.code == Code.NODE_STOPPED:
             stop()
         if event.code != Code.PROGRESS_UPDATE:

@@ -29,12 +29,7 @@ from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.pause import YEAR_3000_S
 from spikemesh.ui.cli.arguments import Subcommand, usage_errors
 from spikemesh.ui.cli.commands.admin.steer import steer
-from spikemesh.ui.cli.options import (
-    FOLDER_ARGUMENT,
-    JSON_OPTION,
-    OUTDATED_OPTION,
-    YES_OPTION,
-)
+from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, OUTDATED_OPTION, YES_OPTION
 from spikemesh.ui.cli.render.moderation import (
     MAX_LISTED_GUESTS,
     confirm_preview,

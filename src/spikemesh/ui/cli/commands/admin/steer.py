@@ -13,12 +13,7 @@ from spikemesh.run.admin.steering import RunSettings
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.ui.cli.arguments import usage_errors
-from spikemesh.ui.cli.options import (
-    ACCEPT_DATA_OPTION,
-    COLUMN_HELP,
-    FOLDER_ARGUMENT,
-    YES_OPTION,
-)
+from spikemesh.ui.cli.options import ACCEPT_DATA_OPTION, COLUMN_HELP, FOLDER_ARGUMENT, YES_OPTION
 from spikemesh.ui.cli.render.moderation import confirm_preview, print_outcome
 from spikemesh.utils.files.hub import join_locations
 from spikemesh.utils.units import format_duration, format_token_progress, format_tokens
