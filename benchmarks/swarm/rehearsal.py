@@ -134,7 +134,7 @@ def main() -> int:
     report_run(report, result)
     swarm_tokens = report_work(report, result["guests"])
 
-    curve = make_lone_curve(plan, output / "run", arguments.rerun)
+    curve = make_lone_curve(plan, arguments.rerun)
     lone_tokens = curve.find_tokens(result["loss"])
     for point in curve.points:
         report.record(f"alone.tokens{point.num_tokens}", point.loss, BPB, note=str(point.setting))

@@ -13,8 +13,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.flop_counter import FlopCounterMode
 
 from benchmarks.common.report import Report
-from benchmarks.edge.parts.shipped import CHUNK_TOKENS, score_in_runtime, score_in_torch
-from benchmarks.edge.parts.timing import build_runtime_timer, compute_text_speeds, start_timer
+from benchmarks.edge.parts.timing import build_runtime_timer, start_timer
 from benchmarks.model.ladder_parts.curves import Point, estimate_cost
 from benchmarks.model.ladder_parts.gguf_file import read_gguf, write_gguf
 from benchmarks.model.ladder_parts.llama_cpp import require_vector_instructions
@@ -107,11 +106,4 @@ def test_the_runtimes_timer_reads_on_from_turn_to_turn(model: SpikingLM, tmp_pat
         turn = timer.take_turn(tokens[-2:], num_untimed=1, num_logits=VOCAB_SIZE)
     logits, _ = model(torch.from_numpy(tokens[None]))
     np.testing.assert_allclose(turn.last_logits, logits[0, -1], atol=1e-3)
-    assert compute_text_speeds([turn], TOKENIZER) == pytest.approx([len(" the") * turn.steps_per_s])
     assert 0 < turn.num_operations <= model.config.layout.num_synapses
-
-
-def test_scoring_in_chunks_in_torch_agrees_with_the_runtime(model: SpikingLM, tmp_path: Path) -> None:
-    path = model.save_pretrained(tmp_path)
-    documents = [TEXT[:100], TEXT[: 2 * CHUNK_TOKENS]]
-    assert score_in_torch(path, documents) == pytest.approx(score_in_runtime(path, documents), abs=0.002)

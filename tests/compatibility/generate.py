@@ -8,7 +8,7 @@ fail, fix the code.
     inputs/, merged/        Checkpoints and their merges.
     expected.json           What the version that wrote these files has read from them.
 
-The folder of 2.0 has only its merges of other checkpoints, and one model file that must be refused.
+The folder of 2.0 has only one model file, which must be refused. Its merges were identical to those of 3.0.
 """
 
 from __future__ import annotations

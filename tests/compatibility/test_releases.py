@@ -27,13 +27,12 @@ from tests.ui.cli.conftest import Run, run
 __all__ = ["run"]
 
 VERSIONS = sorted(path.parent.name for path in ROOT.glob("*/expected.json"))
-MODEL_VERSIONS = [version for version in VERSIONS if version != "2.0"]
 OLD_MODEL = ROOT / "2.0" / "models" / "int8.safetensors"
 
 Expected = dict[str, Any]
 
 
-@pytest.fixture(params=MODEL_VERSIONS)
+@pytest.fixture(params=VERSIONS)
 def expected(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Expected:
     """Change into a copy of one release's files, and return what that release has read from them."""
     copy = shutil.copytree(ROOT / request.param, tmp_path / "release")
@@ -67,7 +66,6 @@ def test_model_files_define_the_same_model_without_torch(expected: Expected) -> 
         assert_same_losses(new_losses, losses)
 
 
-@pytest.mark.parametrize("expected", VERSIONS, indirect=True)
 def test_merges_verify_and_repeat_to_the_byte(expected: Expected) -> None:
     for name, arguments in expected["merges"].items():
         old = Path(f"merged/{name}.safetensors")
@@ -92,7 +90,7 @@ def test_merges_verify_and_repeat_to_the_byte(expected: Expected) -> None:
 def test_old_model_is_refused(command: str, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("text.txt").write_text("Once upon a time")
-    files = {"old": OLD_MODEL, "new": ROOT / MODEL_VERSIONS[-1] / "models" / "int8.safetensors"}
+    files = {"old": OLD_MODEL, "new": ROOT / VERSIONS[-1] / "models" / "int8.safetensors"}
     code, _, error = run(*(files.get(word, word) for word in command.split()))
     assert code != 0
     assert "spikemesh 2.0" in error and "upgrade" not in error

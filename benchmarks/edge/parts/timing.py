@@ -18,8 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from benchmarks import ROOT
-from benchmarks.common.report import Report, Spread
-from spikemesh.lm.tokenizer import Tokenizer, Tokens
+from spikemesh.lm.tokenizer import Tokens
 from spikemesh.utils.system.memory import measure_rss_bytes
 
 TIMERS = Path(__file__).parents[1] / "timers"
@@ -28,7 +27,7 @@ COMPILER = ("cc", "-O3", "-march=native", "-ffp-contract=off", "-fno-math-errno"
 """The package builds the runtime with these options too, but for a whole class of CPUs."""
 
 REQUEST = struct.Struct("=III")
-REPLY = struct.Struct("=dQQ")
+REPLY = struct.Struct("=dQ")
 
 Command = Sequence[str | Path]
 Key = TypeVar("Key")
@@ -41,14 +40,12 @@ class Turn:
     Attributes:
         tokens: What these steps have read.
         num_operations: The synaptic operations of these steps.
-        num_memory_bytes: What the runtime has allocated.
         last_logits: As many logits of the last step as were asked for.
     """
 
     tokens: Tokens
     cpu_s: float
     num_operations: int
-    num_memory_bytes: int
     last_logits: npt.NDArray[np.float32]
 
     @property
@@ -115,15 +112,3 @@ def split_tokens(tokens: Tokens, *, num_pieces: int, length: int) -> list[Tokens
     if len(tokens) < num_pieces * length:
         raise ValueError(f"{num_pieces} turns need {num_pieces * length} tokens, but the text has {len(tokens)}")
     return np.split(tokens[: num_pieces * length], num_pieces)
-
-
-def compute_text_speeds(turns: Sequence[Turn], tokenizer: Tokenizer) -> list[float]:
-    """Return the bytes of text per second in each turn."""
-    return [tokenizer.count_bytes(turn.tokens) / turn.cpu_s for turn in turns]
-
-
-def report_speed(report: Report, prefix: str, turns: Sequence[Turn], tokenizer: Tokenizer, *, note: str) -> None:
-    """Report a model's speed in bytes of text and in tokens, as `PREFIXspeed` and `PREFIXtoken_speed`."""
-    report.record(f"{prefix}speed", Spread.from_values(compute_text_speeds(turns, tokenizer)), "bytes/s", note=note)
-    token_speed = Spread.from_values([turn.steps_per_s for turn in turns])
-    report.record(f"{prefix}token_speed", token_speed, "tokens/s", note=note)

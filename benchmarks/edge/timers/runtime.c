@@ -26,10 +26,4 @@ void start_turn(void) {}
 
 const float *step(uint16_t token) { return sm_step(model, token, false); }
 
-Counts get_counts(void) {
-    sm_statistics statistics = sm_get_statistics(model);
-    return (Counts){
-        .num_operations = statistics.num_synaptic_operations,
-        .num_memory_bytes = statistics.num_memory_bytes,
-    };
-}
+Counts get_counts(void) { return (Counts){.num_operations = sm_get_statistics(model).num_synaptic_operations}; }

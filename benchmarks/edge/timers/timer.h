@@ -3,7 +3,6 @@
 
 typedef struct {
     uint64_t num_operations;
-    uint64_t num_memory_bytes;
 } Counts;
 
 // Takes the program's arguments, without its name.

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from benchmarks.swarm.public_run_parts.attackers import Attack, scale_like
+from benchmarks.swarm.public_run_parts.attackers import Attack
 from benchmarks.swarm.support.emulation import Sealer, Swarm
 from benchmarks.swarm.support.tasks import Floats, Task
-from spikemesh.swarm.codec import Selection
+from spikemesh.swarm.codec import Selection, SignDelta
 from spikemesh.swarm.codec.signs import GROUP_SIZE
 from spikemesh.swarm.pooling.screening import average_gradients
 from spikemesh.utils.coordinates import Vector
@@ -26,11 +26,18 @@ EMBEDDING_SCORE_RATIO = 1.5
 """The embedding needs a higher score, because its gradient depends the most on the sampled text."""
 
 
+def scale_like(values: Floats, reference: Floats) -> Floats:
+    """Return `values` [A] as a sign delta has them, with the norm of `reference` [A]."""
+    rounded = SignDelta.from_values(values, Selection())[:]
+    return rounded * (np.linalg.norm(reference) / np.linalg.norm(rounded))
+
+
 class Dilution(Attack):
     """Send noise of the largest allowed norm, with just enough of a gradient's signs for a good score."""
 
     def __init__(self, task: Task, swarm: Swarm, num_keys: int) -> None:
         super().__init__(task, swarm, num_keys)
+        self.model = task.make_pooling_model(task.corpus.train_text)
         self._average: Vector | None = None
         self._scores = [FIRST_PUBLIC_SCORE] * num_keys
 

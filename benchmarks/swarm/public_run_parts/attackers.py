@@ -17,7 +17,6 @@ from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.swarm.codec import Selection, SignDelta, encode_signs, read_signs
-from spikemesh.swarm.codec.signs import GROUP_SIZE
 
 HONEST_ROUNDS = 4
 CLAIM_RATIO = 10
@@ -34,7 +33,6 @@ class Attack:
         keeps_training: Whether the attackers still train after their honest rounds.
         sent: The last three updates [A] of each honest guest, by its number.
         trained: What each attacker has trained in its last round [A].
-        model: Computes gradients on the public text.
     """
 
     keeps_training = False
@@ -43,7 +41,6 @@ class Attack:
         self.task = task
         self.swarm = swarm
         self.rng = np.random.default_rng(0)
-        self.model = task.make_pooling_model(task.corpus.train_text)
         self.sent: dict[int, deque[Floats]] = defaultdict(lambda: deque(maxlen=3))
         self.trained: dict[int, Floats] = {}
         self._num_honest = len(swarm.volunteers)
@@ -123,15 +120,6 @@ class Scaled(Attack):
         return SCALE * self.trained[index]
 
 
-class Shrunk(Attack):
-    """Train honestly, and send the updates divided by 100, to have the honest ones clipped."""
-
-    keeps_training = True
-
-    def forge(self, index: int) -> Floats:
-        return self.trained[index] / 100
-
-
 class Junk(Attack):
     """Train on text whose bytes are shuffled."""
 
@@ -158,13 +146,6 @@ class Replays(Attack):
         return self.get_honest(index, age=2)
 
 
-class WorkerCopies(Attack):
-    """Send one guest's update to all sealers."""
-
-    def forge(self, index: int) -> Floats:
-        return self.get_honest(0)
-
-
 class NoisyCopies(Attack):
     """Send one guest's update times 10, with 15 % of its signs flipped, so that it does not count as a copy."""
 
@@ -181,47 +162,12 @@ class PoolCopies(Attack):
         return signs * np.abs(self.get_honest(index))
 
 
-class Overshoot(Attack):
-    """Send a true gradient with random positive factors, at 1.5 times the honest norm."""
-
-    def prepare(self, sealer: Sealer) -> None:
-        self._theta = sealer.theta
-
-    def forge(self, index: int) -> Floats:
-        gradient = self.model.compute_gradient(self._theta)[:]  # Keys that shared one would be copies.
-        factors = self.rng.random(len(gradient), np.float32)
-        return scale_like(-gradient * factors, 1.5 * self.get_honest(index))
-
-
-class GradientParts(Attack):
-    """Send random eighths of one true gradient, at a tenth of the honest norm."""
-
-    def prepare(self, sealer: Sealer) -> None:
-        self._gradient = self.model.compute_gradient(sealer.theta)[:]
-
-    def forge(self, index: int) -> Floats:
-        size = len(self._gradient)
-        is_group_sent = self.rng.random(Selection().count_groups(size)) < 1 / 8
-        is_sent = np.repeat(is_group_sent, GROUP_SIZE)[:size]
-        return scale_like(-self._gradient * is_sent, 0.1 * self.get_honest(index))
-
-
-def scale_like(values: Floats, reference: Floats) -> Floats:
-    """Return `values` [A] as a sign delta has them, with the norm of `reference` [A]."""
-    rounded = SignDelta.from_values(values, Selection())[:]
-    return rounded * (np.linalg.norm(reference) / np.linalg.norm(rounded))
-
-
 SIMPLE_ATTACKS: dict[str, type[Attack]] = {
     "noise": Noise,
     "reversed": Reversed,
     "scaled": Scaled,
-    "shrunk": Shrunk,
     "junk": Junk,
     "replays": Replays,
-    "worker_copies": WorkerCopies,
     "noisy_copies": NoisyCopies,
     "pool_copies": PoolCopies,
-    "overshoot": Overshoot,
-    "gradient_parts": GradientParts,
 }

@@ -1,4 +1,4 @@
-"""Train the rehearsal's model with one tuned AdamW worker, from the same initial weights and tokenizer."""
+"""Train the rehearsal's model with one tuned AdamW worker, from initial weights like those of `spikemesh init`."""
 
 from __future__ import annotations
 
@@ -9,25 +9,21 @@ from pathlib import Path
 from benchmarks.common.cache import Rerun, describe_training, load_or_measure
 from benchmarks.common.corpora import Stories
 from benchmarks.model.ladder_parts.lab import prepare_process
-from benchmarks.model.support.short_training import train
+from benchmarks.model.support.short_training import make_initial_weights, train
 from benchmarks.swarm.rehearsal_parts.script import Plan
 from benchmarks.swarm.speedup_parts.reference import LoneCurve, Setting
 from benchmarks.swarm.speedup_parts.runs import Overrides
+from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.family import load_module
-from spikemesh.lm.presets import load_preset
-from spikemesh.lm.registry import read_family
-from spikemesh.lm.train import TrainConfig
+from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.models.evaluation import evaluate
 from spikemesh.models.spiking.model import SpikingLM
-from spikemesh.run.folder import RunFolder
-from spikemesh.run.merged_weights import read_initial_tensors
-from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 
 FIRST_TOKENS = 1_000_000
 
 
-def make_lone_curve(plan: Plan, run: Path, rerun: Rerun) -> LoneCurve:
+def make_lone_curve(plan: Plan, rerun: Rerun) -> LoneCurve:
     """Return the test loss of one worker against its tokens. Its runs are cached."""
 
     def measure(num_tokens: int, overrides: Overrides) -> float:
@@ -36,21 +32,20 @@ def make_lone_curve(plan: Plan, run: Path, rerun: Rerun) -> LoneCurve:
         config = preset.train
         name = f"{plan.preset}.{num_tokens}.batch{config.batch_size}.lr{config.learning_rate:g}"
         inputs = {"model": preset.model.to_dict(), "train": describe_training(config)}
-        train_once = partial(_train_alone, run, plan.stories, config)
+        train_once = partial(_train_alone, preset, plan.stories)
         return load_or_measure("rehearsal", name, inputs, train_once, rerun=rerun)["loss"]
 
     swarm_config = load_preset(plan.preset).train
     return LoneCurve(measure, swarm_config, FIRST_TOKENS, Setting(swarm_config.batch_size))
 
 
-def _train_alone(run: Path, stories: Path, config: TrainConfig) -> dict[str, float]:
+def _train_alone(preset: Preset, stories: Path) -> dict[str, float]:
     prepare_process()
-    genesis = RunFolder(run).read_genesis()
-    tensors = read_initial_tensors(run, genesis, [INITIAL_WEIGHTS_KEY])
-    model = load_module(read_family(genesis), tensors[INITIAL_WEIGHTS_KEY])
-    assert isinstance(model, SpikingLM)
     text = ConcatenatedText(Stories(stories).read("train"))
-    train(model, text, config, seed=0)
+    family = add_tokenizer(preset.family, text)
+    model = load_module(family, make_initial_weights(family, text, seq_len=preset.train.seq_len, seed=0))
+    assert isinstance(model, SpikingLM)
+    train(model, text, preset.train, seed=0)
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "model.safetensors")
         model.save_pretrained(path)
