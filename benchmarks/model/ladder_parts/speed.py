@@ -17,7 +17,6 @@ import torch
 from gguf import GGMLQuantizationType as GGMLType
 
 from benchmarks.common.report import Report, Spread
-from benchmarks.edge.parts.shipped import score_in_runtime
 from benchmarks.edge.parts.timing import Command, build_runtime_timer, split_tokens, start_timer, start_timers
 from benchmarks.model.ladder_parts import llama_cpp
 from benchmarks.model.ladder_parts.curves import Point, estimate_cost
@@ -27,7 +26,7 @@ from benchmarks.model.ladder_parts.transformer import count_multiply_adds, score
 from benchmarks.model.support.baselines import Transformer
 from benchmarks.model.support.transformer_family import TransformerLM
 from spikemesh.lm.tokenizer import Tokens
-from spikemesh.models.spiking.inference import Runtime
+from spikemesh.models.spiking.inference import Runtime, score_documents
 from spikemesh.models.spiking.layers.connectivity import COPY_WINDOW
 from spikemesh.models.spiking.model import read_model_file, write_model_file
 from spikemesh.models.spiking.size import count_operations
@@ -205,6 +204,12 @@ def _measure_times(
         note = f"{speed.median / bytes_per_token:,.0f} tokens/s; {way}"
         report.record(f"{each.name}.speed", speed, "bytes/s", note=note)
         each.costs["time"] = 1 / speed.median
+
+
+def score_in_runtime(path: Path, documents: Sequence[bytes]) -> float:
+    """Return a model file's loss in bits per byte. Each document starts from the initial state."""
+    totals = score_documents(Runtime(read_model_file(path)), documents)
+    return nats_to_bits(totals.total_nats / totals.num_bytes)
 
 
 def measure_memory(command: Command, tokens: Tokens, window: int) -> int:
