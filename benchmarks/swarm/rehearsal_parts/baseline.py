@@ -36,7 +36,7 @@ def make_lone_curve(plan: Plan, rerun: Rerun) -> LoneCurve:
         return load_or_measure("rehearsal", name, inputs, train_once, rerun=rerun)["loss"]
 
     swarm_config = load_preset(plan.preset).train
-    return LoneCurve(measure, swarm_config, FIRST_TOKENS, Setting(swarm_config.batch_size))
+    return LoneCurve(measure, swarm_config, FIRST_TOKENS, Setting(swarm_config.batch_size, lr_exponent=-2))
 
 
 def _train_alone(preset: Preset, stories: Path) -> dict[str, float]:
