@@ -62,7 +62,7 @@ $(VENV)/test-packages: pyproject.toml constraints.txt | install
 
 $(VENV)/dev-packages: $(VENV)/packages
 	@$(BIN)/python .ci/requirements dev >$@.txt
-	@$(STEP) 1/2 180 'Installing development dependencies' $(PIP) --requirement $@.txt
+	@$(STEP) 1/2 90 'Installing development dependencies' $(PIP) --no-compile --requirement $@.txt
 	@$(STEP) 2/2 5 'Installing SpikingJelly for its example' $(PIP) --no-deps spikingjelly
 	@touch $@ $(VENV)/test-packages
 

@@ -77,7 +77,7 @@ class Project:
         return self.run_python("-m", "spikemesh", *arguments, **environment)
 
     def run_pytest(self, *arguments: str) -> None:
-        self.run_python("-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments)
+        self.run_python("-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments, SPIKEMESH_REQUIRE_ALL_KERNELS="")
 
 
 @pytest.fixture(scope="module")
@@ -140,6 +140,7 @@ def test_compiled_merge_method_matches_the_oracle(project: Project, tmp_path: Pa
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
     options = ["--no-deps", "--no-index", "--no-build-isolation", "-C", f"build-dir={tmp_path / 'build'}"]
     options += ["-C", "cmake.build-type=Debug", "-C", "cmake.define.CMAKE_CXX_FLAGS_DEBUG=-O0"]  # It compiles faster.
+    options += ["-C", "cmake.define.THIS_CPU_ONLY=ON"]
     for stale in (project.path / "src" / "spikemesh" / "kernels").glob("_native*"):
         stale.unlink()  # The wheel would include this file instead of the newly compiled one.
     subprocess.run([*pip, "wheel", project.path, *options, "-w", tmp_path], check=True, timeout=4 * HANG_S)

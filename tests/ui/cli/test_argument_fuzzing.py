@@ -46,6 +46,7 @@ from tests.checkpoint.files import f32, write_safetensors
 from tests.run.moderated import add_update
 from tests.support.library import list_one_module
 from tests.test_docs_examples import get_commands
+from tests.thorough import IS_THOROUGH
 
 CODES = {0, *(code for code, _, _ in EXIT_CODES)}
 HANG_S = 60
@@ -323,7 +324,7 @@ def test_generated_arguments_for_an_existing_run_exit_cleanly(workdir: Workdir, 
 
 
 @pytest.mark.long
-@settings(max_examples=5000)
+@settings(max_examples=5000 if IS_THOROUGH else 1500)
 @given(command_lines())
 def test_many_generated_arguments_exit_cleanly(workdir: Workdir, line: CommandLine) -> None:
     check(workdir, line)
