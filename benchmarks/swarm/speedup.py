@@ -11,7 +11,7 @@ have three sealers that screen them, and each pool arrives a quarter of a round 
     SETUP.late           the largest swarm, whose pools arrive a whole round late
     processes            six real guest processes, against their emulation (5 minutes)
 
-SETUP is one of the first three parts, and --part lists the combinations. Each trains for up to an hour more.
+SETUP is `short` or `spiking`. Each of these parts trains for up to an hour more.
 
 Finished runs are cached in benchmarks/results/speedup, so an interrupted benchmark resumes, and two processes can work
 on different parts. With --commit, the plot benchmarks/results/speedup.svg is drawn again.
@@ -140,7 +140,6 @@ PARTS: dict[str, Callable[[Report, Lab], None]] = {
     "spiking.peers": partial(measure_peers, SPIKING),
     "spiking.late": partial(measure_late, SPIKING),
     "transformer": partial(measure_long, TRANSFORMER),
-    "transformer.peers": partial(measure_peers, TRANSFORMER),
     "processes": measure_processes,
 }
 
