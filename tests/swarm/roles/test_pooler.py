@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -74,6 +75,18 @@ async def test_sealer_warns_if_it_takes_less_than_a_quarter_of_a_step(
     await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=30)
     notices = mesh.find_events(0, Code.STEP_SHORTENED)
     assert [notice.fields["length"] for notice in notices if notice.level == "warning"] == lengths
+
+
+async def test_sealer_returns_its_freed_memory_after_each_batch(
+    mesh: Mesh, model: QuadraticModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    release = Mock()
+    monkeypatch.setattr("spikemesh.swarm.roles.batch_screening.release_freed_memory", release)
+    await mesh.join(0, pooling=model.pooling)
+    guest = await join_guest(mesh, model)
+    await guest.train(2)
+    await mesh.wait_until(lambda: guest.num_used == 2, timeout_s=30)
+    assert release.call_count == 2
 
 
 async def test_sealer_says_that_the_loss_test_withheld_a_pool(

@@ -16,6 +16,7 @@ from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles.guest_queue import QueuedUpdate
 from spikemesh.swarm.roles.schedule import get_max_update_tokens
 from spikemesh.swarm.sync.backend import NodeContext
+from spikemesh.utils.system.memory import release_freed_memory
 
 MAX_OBSERVED = 1024
 """After a start or an absence, a sealer learns the guests' reputations from this many newest updates."""
@@ -58,7 +59,7 @@ class Screening:
         records = replica.records
         budget_tokens = records.budget_tokens or math.inf
         max_claim = get_max_update_tokens(records)
-        return self.aggregator.close_batch(
+        closed = self.aggregator.close_batch(
             [Submitted(update, delta, min(update.num_tokens, max_claim)) for update, delta in batch],
             self._ledger.materialize(replica.accumulator),
             num_sealers=max(1, len(records.roster.sealers)),
@@ -66,6 +67,9 @@ class Screening:
             progress=records.num_tokens / budget_tokens,
             max_tokens=budget_tokens - records.num_tokens,
         )
+        # A node's heap never shrinks by itself (`keep_freed_memory`), so it would keep the size of its busiest round.
+        release_freed_memory()
+        return closed
 
 
 def read_conditions(records: RecordSet) -> tuple[object, ...]:
