@@ -16,10 +16,10 @@ from spikemesh.lm.train import TrainConfig
 LR_FACTOR = 1.5
 
 MAX_SEARCHED_TOKENS = 1_000_000
-"""Up to this length, a search tunes the batch and the rate. Longer runs try only whether to double the batch."""
+"""Up to this length, a search tunes the batch and the rate. Longer runs try only two or three settings."""
 
 MAX_TUNED_TOKENS = 8_000_000
-"""Still longer runs keep the last setting. Just below this length, both batches end within 0.004 bits per byte."""
+"""From this length on, a run keeps the last setting, because each candidate would take most of an hour."""
 
 
 class Setting(NamedTuple):
@@ -93,11 +93,17 @@ class LoneCurve:
             # Noise can end a search early, and tuning must never do worse than the swarm's own options.
             candidates = self._search(num_tokens, setting), Setting(self._config.batch_size)
             setting = min(candidates, key=lambda setting: self._measure(num_tokens, setting))
-        elif num_tokens <= MAX_TUNED_TOKENS:
-            lr_step = 1 if self._raises_lr else 0
-            larger = Setting(2 * setting.batch_size, setting.lr_exponent + lr_step)
-            setting = min(setting, larger, key=lambda setting: self._measure(num_tokens, setting))
+        elif num_tokens < MAX_TUNED_TOKENS:
+            setting = min(self._iter_long_settings(setting), key=lambda setting: self._measure(num_tokens, setting))
         self.points.append(Point(num_tokens, self._measure(num_tokens, setting), setting))
+
+    def _iter_long_settings(self, last: Setting) -> Iterator[Setting]:
+        yield last
+        lr_step = 1 if self._raises_lr else 0
+        yield Setting(2 * last.batch_size, last.lr_exponent + lr_step)
+        # A higher rate may have won only because of the larger batch that came with it.
+        if len(self.points) > 1 and last.lr_exponent > self.points[-2].setting.lr_exponent:
+            yield Setting(last.batch_size, last.lr_exponent - 1)
 
     def _search(self, num_tokens: int, setting: Setting) -> Setting:
         """Move to a better neighbor until there is none."""
