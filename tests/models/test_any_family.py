@@ -77,8 +77,9 @@ def test_force_replaces_only_an_export(run: Run, folder: Path, tmp_path: Path, m
         (out / "config.json").touch()
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    out = tmp_path / "out"
-    assert run("export", folder, "-o", out)[0] == 0
+    monkeypatch.chdir(tmp_path)
+    assert run("export", folder)[0] == 0  # This is the command that `status` suggests.
+    out = tmp_path / "my-model"
     assert "--force" in run("export", folder, "-o", out)[2]
     assert run("export", folder, "-o", out, "--force")[0] == 0
     (out / "notes.txt").touch()

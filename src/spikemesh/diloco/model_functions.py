@@ -20,7 +20,7 @@ def refuse_attached_model() -> NoReturn:
     raise ModelMismatch(
         "this needs a run that `spikemesh init` has created, but this one trains a PyTorch model through "
         "`spikemesh.attach`. Only your own code can load its weights.",
-        hint="Save them with `spikemesh export FOLDER -o model.safetensors`.",
+        hint="Save them with `spikemesh export FOLDER`.",
     )
 
 

@@ -40,7 +40,7 @@ def list_destination(out: Path) -> set[str]:
     if not out.parent.is_dir():
         raise CheckpointError(f"The folder {out.parent} does not exist. Create it, or choose another output path.")
     if out.is_file() or out.suffix == ".safetensors":
-        raise CheckpointError(f"this export is a folder, but {out} names a file. Choose another name.")
+        raise CheckpointError(f"this export is a folder, but {out} names a file. Name a folder, such as my-model.")
     if is_same_file(out, Path.cwd()):
         raise CheckpointError("the export cannot replace the current folder. Name a new folder, such as my-model.")
     with os_errors("reading", out):

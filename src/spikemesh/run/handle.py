@@ -158,7 +158,7 @@ class Run:
         """
         require_extras("train", what="load_model")
         if self._model.load is None:
-            hint = f"Save its weights with `spikemesh export {quote_path(self.path)} -o model.safetensors`."
+            hint = f"Save its weights with `spikemesh export {quote_path(self.path)}`."
             raise ModelMismatch("only your own code can build this run's model.", hint=hint)
         return self._model.load(self.path)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import warnings
 from itertools import chain, repeat
@@ -331,7 +332,8 @@ def test_unseeded_lora_classifier_resumes(tmp_path: Path, monkeypatch: pytest.Mo
         first.optimizer.step()
     second.attach(tmp_path / "run").close()
     assert_same_state(second.model, first.model)
-    code, out, _ = run("export", tmp_path / "run", "-o", tmp_path / "adapter")
+    with contextlib.chdir(tmp_path):
+        code, out, _ = run("export", "run")
     assert code == 0 and "cannot hold" not in out
-    exported = PeftModel.from_pretrained(load_base(), tmp_path / "adapter")
+    exported = PeftModel.from_pretrained(load_base(), tmp_path / "my-model")
     assert torch.equal(exported.eval()(tokens).logits, first.model.eval()(tokens).logits)

@@ -26,10 +26,13 @@ def source(parents: list[Path], tmp_path: Path) -> Path:
     return path
 
 
-def test_dense_export_round_trips(run: Run, parents: list[Path], tmp_path: Path) -> None:
-    dense = tmp_path / "dense.safetensors"
+def test_dense_export_round_trips(
+    run: Run, parents: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    dense = tmp_path / "model.safetensors"
     compact = tmp_path / "compact.safetensors"
-    assert run("export", parents[0], "-o", dense, "--dense")[0] == 0
+    assert run("export", parents[0], "--dense")[0] == 0
     tensors = view_weights(bytearray(dense.read_bytes()))
     assert {name: values.shape for name, values in tensors.items()} == CONFIG.layout.tensor_shapes
     tokens = torch.tensor([[*b"def area(width, height):"]])

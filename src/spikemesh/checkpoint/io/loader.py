@@ -124,7 +124,7 @@ def _open_file(path: Path) -> Checkpoint:
     if not head:
         raise InvalidData(f"{path} is empty (0 bytes). Download or copy it again.")
     if head.startswith(ZIP_MAGIC) and head[ZIP_HEADER_BYTES:].startswith(RESTORE_POINT_MEMBER):
-        hint = f"Export it first with `spikemesh export {quote_path(path)} -o model.safetensors`."
+        hint = f"Export it first with `spikemesh export {quote_path(path)}`."
         raise InvalidData(f"{path} is a run's restore point, and not a checkpoint.", hint=hint)
     if head.startswith(ZIP_MAGIC):
         return open_torch(path)
@@ -154,7 +154,7 @@ def _open_folder(folder: Path) -> Checkpoint:
     if "genesis.msgpack" in names:
         raise CheckpointError(
             f"{folder} is a node's folder, not a checkpoint.",
-            hint=f"First save its current model with `spikemesh export {quote_path(folder)} -o model.safetensors`.",
+            hint=f"First save its current model with `spikemesh export {quote_path(folder)}`.",
         )
     single = next((folder / name for name in PREFERRED_NAMES if name in names), None)
     indexes = sorted(filter(is_index, names), key=rank_index)

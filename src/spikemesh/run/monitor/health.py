@@ -155,7 +155,7 @@ def describe_finished(stats: NodeStatistics, folder: Path) -> Notice:
 def _suggest_model_use(stats: NodeStatistics, folder: Path) -> str:
     if stats.can_generate:
         return f"To try the model, run `spikemesh generate {quote_path(folder)}`."
-    return f"To save the model, run `spikemesh export {quote_path(folder)} -o model.safetensors`."
+    return f"To save the model, run `spikemesh export {quote_path(folder)}`."
 
 
 def _iter_own_problems(stats: NodeStatistics, *, is_running: bool) -> Iterator[Notice]:

@@ -49,7 +49,7 @@ def read_model_file(path: Path) -> ModelWeights:
     if not file_path.is_file():
         raise CheckpointError(
             f"there is no model file at {file_path}.",
-            hint="If this is a run's folder, save its model first with `spikemesh export FOLDER -o model.safetensors`.",
+            hint="If this is a run's folder, save its model first with `spikemesh export FOLDER`.",
         )
     try:
         return _map_model(file_path)

@@ -23,13 +23,22 @@ from spikemesh.utils.units import format_bytes, format_count
 if TYPE_CHECKING:
     from spikemesh.run.folder import RunFolder
 
+# Other commands suggest an export without `--out`, because they cannot tell whether it will be a file or a folder.
+DEFAULT_FILE = Path("model.safetensors")
+DEFAULT_FOLDER = Path("my-model")
+
 
 def export(
     source: Annotated[Path, MODEL_ARGUMENT],
     out: Annotated[
-        Path,
-        typer.Option("--out", "-o", help="A .safetensors file, or a folder for --format hf, another family or LoRA."),
-    ],
+        Path | None,
+        typer.Option(
+            "--out",
+            "-o",
+            help="A .safetensors file, or a folder for --format hf, another family or LoRA.",
+            show_default=f"{DEFAULT_FILE} or {DEFAULT_FOLDER}",
+        ),
+    ] = None,
     file_format: Annotated[
         Literal["safetensors", "hf"],
         typer.Option(
@@ -65,7 +74,7 @@ def export(
 
     \b
     Examples:
-      spikemesh export my-run -o model.safetensors
+      spikemesh export my-run
       spikemesh export my-run -o model-int8.safetensors --quantize int8
       spikemesh export my-run -o my-model --format hf --data test.txt
     """
@@ -91,9 +100,10 @@ def export(
             raise typer.BadParameter("--quantize, --dense and --data apply only to the built-in spiking model")
         if file_format == "hf" and family_name != "transformers":
             raise typer.BadParameter("transformers has no code for this run's model. Omit --format")
-        return _export_family(source, out, force=force)
+        return _export_family(source, out or DEFAULT_FOLDER, force=force)
     if file_format == "hf":
-        return _export_hf(source, out, data, column, force=force)
+        return _export_hf(source, out or DEFAULT_FOLDER, data, column, force=force)
+    out = out or DEFAULT_FILE
     _check_suffix(out)
     require_new_file(out, force=force)
     from spikemesh.models.spiking.model import write_model_file
@@ -150,12 +160,13 @@ def _check_suffix(out: Path) -> None:
         raise typer.BadParameter(message, param_hint="--out")
 
 
-def _export_attached(folder: RunFolder, source: Path, out: Path, *, force: bool) -> None:
+def _export_attached(folder: RunFolder, source: Path, out: Path | None, *, force: bool) -> None:
     from spikemesh.diloco.attached_model import ADAPTER_WEIGHTS, export_adapter, export_state_dict
     from spikemesh.run.merged_weights import read_merged_weights
 
     # An attached run has a model configuration only if it trains a LoRA adapter.
     if folder.read_genesis().model:
+        out = out or DEFAULT_FOLDER
         if out.is_file() or out.suffix[1:].isalpha():
             raise typer.BadParameter("a LoRA adapter is a folder. Pass a name such as adapter/", param_hint="--out")
         if out.exists():
@@ -165,6 +176,7 @@ def _export_attached(folder: RunFolder, source: Path, out: Path, *, force: bool)
         notes = export_adapter(folder, merged, out)
         print(f"{out}: a LoRA adapter for PeftModel.from_pretrained.")
     else:
+        out = out or DEFAULT_FILE
         _check_suffix(out)
         require_new_file(out, force=force)
         merged = read_merged_weights(source)

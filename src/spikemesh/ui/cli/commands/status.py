@@ -287,7 +287,7 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
     if worker is not None and worker.state == "done":
         path = quote_path(folder)
         generate = f"spikemesh generate {path}\n" if stats.can_generate else ""
-        export = f"spikemesh export {path} -o model.safetensors"
+        export = f"spikemesh export {path}"
         if stats.sealing.is_admin:
             yield "next steps", f"{generate}{export}\nspikemesh admin steer {path} --tokens N"
         else:
