@@ -106,7 +106,8 @@ def test_a_public_run_keeps_its_name_credit_and_settings_over_generations(
     assert read_credit(third.path).keys() == {"bob", "cy"}
 
     options = ("--private", "--name", "Closed", "--set", "train.learning_rate=0.001")
-    assert run("init", tmp_path / "closed", "--from", old.path, *options)[0] == 0
+    assert run("init", tmp_path / "closed", "--from", tmp_path / "second", *options)[0] == 0
+    assert RunFolder(tmp_path / "closed").read_config().train, "only the organizer of a public run does not train"
     genesis = RunFolder(tmp_path / "closed").read_genesis()
     assert not genesis.is_public and genesis.round_s is None and read_site_config(tmp_path / "closed") is None
     assert genesis.name == "Closed" and genesis.train["learning_rate"] == 0.001

@@ -53,7 +53,7 @@ def describe_new_dataset(genesis: Genesis, config: NodeConfig, request: DatasetR
     if isinstance(listing.origin, Folder):
         raise DataError(
             f"{location} is on this machine, so the other workers cannot read it.",
-            hint="Pass a dataset on the Hub or at URLs. To change only this node's data, use `spikemesh join --data`.",
+            hint="Pass a dataset on the Hub or at URLs. To change only this node's data, join with --data.",
         )
     check_enough_text(corpus)
     if request.column is not None and not corpus.has_tables:

@@ -326,7 +326,7 @@ class OpenDataset:
                 Code.DATASET_TRAFFIC_HIGH,
                 f"the dataset needs far more traffic than was announced: this node has downloaded "
                 f"{format_bytes(num_bytes)} of it, instead of about {format_bytes(expected_bytes)}",
-                hint="If your traffic is limited, run `spikemesh stop`, and tell the run's admin.",
+                hint="If your traffic is limited, run `spikemesh stop FOLDER`, and tell the run's admin.",
                 num_bytes=num_bytes,
                 expected_bytes=expected_bytes,
             )

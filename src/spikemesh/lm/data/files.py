@@ -284,8 +284,8 @@ class DatasetFiles:
                     return self._request(url, file, offset, num_bytes)
                 except Forbidden as error:
                     hint = (
-                        "Get access on the dataset's page, and log in with `hf auth login`. If you trust the run's "
-                        f"admin with this dataset, allow the use of your token (--set hub-token-for={repo})."
+                        "Get access on the dataset's page, and set HF_TOKEN or run `hf auth login`. If you trust the "
+                        f"run's admin with this dataset, allow the use of your token (--set hub-token-for={repo})."
                     )
                     raise Forbidden(f"the dataset {repo} needs a login: {error.problem}.", hint=hint) from error
 

@@ -42,7 +42,7 @@ class LossScale:
             if self._is_fp16:
                 hint = "Train in full precision (--set precision=fp32)."
             else:
-                hint = "Start a run with a lower learning rate."
+                hint = "The admin can lower the learning rate with `spikemesh admin steer FOLDER --lr RATE`."
             raise NonFiniteGradient(
                 f"training has diverged: the gradient was not finite for {MAX_NON_FINITE_STEPS} batches in a row. "
                 "These batches did not change the weights.",

@@ -96,8 +96,7 @@ class SpikingFamily(Family):
             yield Notice.warning(
                 Code.NEURONS_SILENT,
                 f"the neurons have almost stopped firing (rate {rate:.4f}), so they cannot learn",
-                hint="Continue at a lower train.learning_rate in a new run with "
-                "`spikemesh init NEW_FOLDER --from FOLDER`.",
+                hint="The admin can lower the learning rate with `spikemesh admin steer FOLDER --lr RATE`.",
                 spike_rate=rate,
             )
 

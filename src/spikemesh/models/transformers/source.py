@@ -85,7 +85,7 @@ def _fetch(location: str, names: list[str], commit: str | None = None) -> Path:
     try:
         return Path(snapshot_download(location.removeprefix(HUB_PREFIX), revision=commit, allow_patterns=names))
     except Exception as error:  # The library passes on the errors of its HTTP client.
-        hint = "Check its name and your connection. A gated model needs a login (hf auth login)."
+        hint = "Check its name and your connection. A gated model needs a login (HF_TOKEN or hf auth login)."
         raise ModelMismatch(f"cannot download {location}: {describe_error(error)}", hint=hint) from error
 
 

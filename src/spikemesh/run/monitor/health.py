@@ -187,6 +187,8 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
         cause = "banned this node" if stats.role == "banned" else "revoked this node's invite"
         text = f"the admin has {cause}, so it can only follow the run"
         hint = PUBLIC_BAN_HINT if stats.is_public else "Ask the admin for a new ticket."
+        if stats.role == "banned" and not stats.is_public:
+            hint += " The node also needs a new key: `spikemesh config FOLDER --new-identity`."
         yield Notice.error(Code.NO_LONGER_MEMBER, text, hint=hint, role=stats.role)
     if stats.num_diverged:
         yield Notice.warning(
@@ -299,8 +301,9 @@ def _iter_admin_problems(stats: NodeStatistics) -> Iterator[Notice]:
             Code.SUM_UNCHECKED,
             f"the key {sealing.unchecked_sum_signer[:ID_DIGITS]} has signed a model that this node could not check, "
             "because it lacks some of the updates. That is normal after losing contact, but can also hide a forgery",
-            hint="Compare the model with this node's pinned restore points, using `spikemesh eval`. If it is damaged, "
-            "the admin should run `spikemesh admin sealer FOLDER KEY --remove --restore POINT`.",
+            hint="Compare the model with this node's pinned restore points, using `spikemesh eval POINT --data TEXT` "
+            "or your own code on their export. If it is damaged, the admin should run "
+            "`spikemesh admin sealer FOLDER KEY --remove --restore POINT`.",
             key=sealing.unchecked_sum_signer,
         )
     if sealing.has_other_members and not sealing.contacts:  # Rival decisions can remove all sealers.

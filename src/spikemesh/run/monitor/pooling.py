@@ -211,8 +211,8 @@ def iter_pooling_problems(pooling: PoolingStatistics) -> Iterator[Notice]:
         yield Notice.info(
             Code.GUESTS_WAITING,
             f"guests are waiting, because a connection of {pooling.link} Mbit/s carries only {pooling.num_places}",
-            hint="If yours is faster, start this node with --link DOWN/UP. Longer rounds or another sealer also add "
-            "places, and `spikemesh plan --public` says how many.",
+            hint="If yours is faster, start this node with --link DOWN/UP, and check --max-mbit. Longer rounds or "
+            "another sealer also add places. With the run's options, `spikemesh plan --public` says how many.",
             num_places=pooling.num_places,
         )
     if is_much_unused(pooling) and pooling.main_reason != "new key limit":  # That limit ends by itself.
@@ -220,8 +220,8 @@ def iter_pooling_problems(pooling: PoolingStatistics) -> Iterator[Notice]:
             Code.GUEST_WORK_UNUSED,
             f"this sealer has used only {pooling.describe_use()}",
             hint="If other sealers use more, check this one's text (--eval-data), and run `spikemesh doctor`. "
-            "Otherwise check that the validation loss still falls, and see whom `spikemesh status` lists as "
-            "screened out.",
+            "Otherwise check that the validation loss still falls, and see whom `spikemesh status FOLDER` lists "
+            "as screened out.",
             share=pooling.used_share,
             reason=pooling.main_reason,
         )

@@ -140,7 +140,7 @@ def install(folder: Path, wheel: str, url: str, extras: Sequence[str]) -> None:
     python = environment / ("Scripts/python.exe" if is_windows else "bin/python")
     record = environment / RECORD
     if is_windows and _is_running(python):
-        sys.exit("Windows cannot replace spikemesh while it runs. Run `spikemesh stop`, and then install again.")
+        sys.exit("Windows cannot replace spikemesh while it runs. Stop each node (`spikemesh stop`), and try again.")
     is_upgrade = record.exists()
     if is_upgrade:
         extras = sorted({*extras, *json.loads(record.read_bytes())["extras"]})
@@ -175,7 +175,7 @@ def install(folder: Path, wheel: str, url: str, extras: Sequence[str]) -> None:
     if is_upgrade:
         print("spikemesh is up to date. If a node is running, stop it and start it again.")
     else:
-        print("spikemesh is installed. Join a run with `spikemesh join`, or create one with `spikemesh init`.")
+        print("spikemesh is installed. Join a run with `spikemesh join URL`, or create one with `spikemesh init`.")
 
 
 def _is_running(program: Path) -> bool:

@@ -115,9 +115,9 @@ def _iter_front_matter(
 
 
 def _describe_measurement(measurement: Measurement | None) -> str:
-    command = "`spikemesh eval MODEL --data DATA`"
+    command = "`spikemesh eval RUN --data DATA`"
     if measurement is None:
-        return f"The loss was not measured. {command} measures it."
+        return f"The loss was not measured. {command} measures it, given the run or its model file."
     dataset, result = measurement
     return (
         "| dataset | documents | bytes | loss (bits per byte) |\n|---|--:|--:|--:|\n"

@@ -120,12 +120,15 @@ def _replace_key(folder: Path) -> None:
     from spikemesh.swarm.identity import Identity
 
     run = RunFolder.open_existing(folder)
-    sealers = read_records(folder).roster.sealers
+    roster = read_records(folder).roster
     old_id = run.read_node_id() or Identity.load_or_create(folder).id
     old_key_path, new_identity = renew_identity(run)
     note = "" if old_key_path is None else f". Its old key is saved as {old_key_path.name}"
     print(f"{folder} now has the identity {new_identity.id.hex()}{note}")
-    if old_id in sealers:
+    if old_id in roster.sealers:
         command = f"spikemesh admin sealer FOLDER {new_identity.id.hex()}"
         print(f"the new key is not a sealer. The admin can name it with: {command}")
-    print(f"start it with: spikemesh join {quote_path(folder)}")
+    if old_id in roster.banned and not roster.genesis.is_public:  # The ban has also revoked its invite.
+        print(f"get a new ticket, and start it with: spikemesh join TICKET --folder {quote_path(folder)}")
+    else:
+        print(f"start it with: spikemesh join {quote_path(folder)}")

@@ -272,7 +272,8 @@ def _print_public_steps(run: RunFolder, site_path: Path) -> None:
     print("\nNext:")
     print(f"  1. Start your node, and leave it running: spikemesh join {quote_path(run.path)}{data_option}")
     print_line(f"  2. Upload this folder to any static host with HTTPS: {site_path}")
-    print("  3. Post its link. To train on this computer too: spikemesh join LINK")
+    command = " ".join(["spikemesh join LINK", *list_guest_options(dataset, saved)])
+    print_line(f"  3. Post its link. To train on this computer too: {command}")
 
 
 def _print_private_steps(run: RunFolder, request: RunRequest) -> None:
@@ -286,7 +287,7 @@ def _print_private_steps(run: RunFolder, request: RunRequest) -> None:
         print(f"to train it, attach to the new folder: spikemesh.attach(model, optimizer, {str(run.path)!r})")
         return
     if genesis.architecture not in BUILT_IN:
-        print("a ticket carries no code, so send the model's file too, for `join --model`")
+        print("a ticket carries no code, so also send the model's file (for `join --model`) or its package")
     saved = run.read_config()
     dataset = read_run_dataset(genesis)
     if dataset.source == STANDARD_LIBRARY:

@@ -89,7 +89,7 @@ def print_gaps(run: RunFolder, draft: Draft, path: Path) -> None:
         problem = "keeps its old installer" if has_installer(path) else "has no installer"
         print_line(f"the site {problem}. Add a release (or `dist`, after `make wheel release`): {command} --wheels URL")
     if run.read_genesis().architecture not in BUILT_IN and not draft.packages.wheels:
-        print_line(f"volunteers need your model's code. Add it to the installer: {command} --package PATH")
+        print_line(f"volunteers need your model's code. Add its package to the installer: {command} --package PATH")
     about = draft.config.about
     if not about.organizer or not about.contact:
         print_line(f"tell volunteers who you are: {command} --organizer NAME --contact EMAIL")

@@ -138,7 +138,7 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     if stats.pooling is not None:
         yield from _build_pooling_rows(stats.pooling)
     for notice in find_notices(stats, is_running=is_running):
-        yield notice.level, str(notice).replace(" FOLDER ", f" {quote_path(folder)} ")
+        yield notice.level, re.sub(r"(?<= )FOLDER\b", lambda _: quote_path(folder), str(notice))
     yield from _build_resource_rows(stats)
     yield from _build_validation_rows(stats)
     yield from _build_training_rows(folder, stats, is_running=is_running)

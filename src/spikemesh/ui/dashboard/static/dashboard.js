@@ -272,11 +272,11 @@ function showModel() {
   byId("model").hidden = !model?.has_code;
   if (!model) {
     const isLarge = node.numbers.num_parameters > node.max_sampled_parameters;
-    const note = isLarge ? "This model is too large to sample here. Use spikemesh generate." : "No sample yet.";
+    const note = isLarge ? "This model is too large to sample here. Use spikemesh generate FOLDER." : "No sample yet.";
     return setText("model-note", note);
   }
   if (!model.has_code) {
-    return setText("model-note", "This machine lacks the code of the run's model. For details, run spikemesh generate.");
+    return setText("model-note", "This machine lacks the code of this model. For details: spikemesh generate FOLDER");
   }
   const hasSpikes = model.layers.length > 0;
   const legend = hasSpikes ? " In a raster, rows are neurons and columns are tokens of the text." : "";
