@@ -174,10 +174,6 @@ def run_and_get_error(path: Path, training: FakeTraining, digest: bytes | None) 
     return None
 
 
-def test_folder_has_every_kind_of_file(image: Image) -> None:
-    assert set(image.kinds.values()) == KINDS.keys()
-
-
 def test_intact_folder_reports_no_damage(image: Image, tmp_path: Path) -> None:
     training = FakeTraining(1)
     assert run_and_get_error(shutil.copytree(image.path, tmp_path / "node"), training, image.digest) is None

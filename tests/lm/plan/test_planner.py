@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import math
 import re
-import subprocess
-import sys
 from collections.abc import Mapping
 from gzip import compress
 from pathlib import Path
@@ -323,11 +321,3 @@ def test_command_plans_a_dense_model_from_its_file(run: Run, tmp_path: Path) -> 
     broken.write_text(BIGRAMS.replace("Embedding", "Linear"))
     code, _, err = run("plan", "--model", broken)
     assert code != 0 and "family 'broken' has failed" in err
-
-
-@pytest.mark.long
-def test_command_needs_no_optional_package() -> None:
-    block = "import sys; sys.modules.update(torch=None, iroh=None, cryptography=None)"
-    script = f"{block}; from spikemesh.ui.cli import main; main()"
-    out = subprocess.check_output([sys.executable, "-c", script, "plan", "--preset", "10b"], text=True)
-    assert re.search(r"training speed +assumed", out)

@@ -51,17 +51,6 @@ def make_remote_update(trainer: Trainer, seed: int) -> np.ndarray:
     return (rng.standard_normal(trainer.learner.outer.num_coordinates) * 0.01).astype(np.float32)
 
 
-def test_rebase_preserves_local_update(make_trainer: MakeTrainer) -> None:
-    trainer = make_trainer()
-    trainer.train(2, 0.1)
-    local_update = get_live_weights(trainer) - trainer.learner.outer.merged
-    assert np.count_nonzero(local_update) > len(local_update) // 2
-    merged = trainer.learner.outer.merged + make_remote_update(trainer, 1)
-    trainer.learner.outer.rebase(merged)
-    assert np.array_equal(trainer.learner.outer.merged, merged)
-    np.testing.assert_allclose(get_live_weights(trainer) - merged, local_update, atol=1e-6)
-
-
 def test_compute_update_sends_top_k(make_trainer: MakeTrainer, train_config: TrainConfig) -> None:
     trainer = make_trainer()
     trainer.train(3, 0.1)

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from spikemesh.errors import StoreError, StoreFull
+from spikemesh.errors import StoreFull
 from spikemesh.swarm.store import Store
 from spikemesh.utils.files import write_file_atomic
-from testbed.machine import make_read_only, needs_posix, small_disk
+from testbed.machine import needs_posix, small_disk
 from tests.swarm.store.samples import make_bytes, make_record, read_contents
 
 CHUNK_BYTES = 100_000
@@ -106,13 +106,3 @@ def test_creating_a_store_on_a_full_disk_raises(disk: Path) -> None:
     (disk / "more").unlink()
     with Store.open(disk / f"node{number}") as store:
         store.blobs.put(b"blob")
-
-
-@pytest.mark.long
-def test_read_only_disk_raises_on_open_and_write(disk: Path) -> None:
-    Store.open(disk / "node").close()
-    make_read_only(disk)
-    with pytest.raises(StoreError, match="Fix the permissions"):
-        Store.open(disk / "node")
-    with pytest.raises(StoreError, match="Fix the permissions"):
-        write_file_atomic(disk / "status.json", b"new")

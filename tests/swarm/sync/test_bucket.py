@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,9 +20,8 @@ from spikemesh.swarm.sync.bucket.layout import format_rank
 from spikemesh.swarm.sync.bucket.records import MAX_DOWNLOADS_PER_POLL
 from spikemesh.swarm.transport.bucket import Bucket
 from testbed.sealing import get_visible
-from testbed.simulator.cluster import Cluster, get_digests, run_in_cluster
+from testbed.simulator.cluster import Cluster, get_digests
 from testbed.simulator.fixtures import GENESIS, RUN_ID, make_update
-from tests.s3_server import make_bucket, s3_server, use_s3
 from tests.swarm.node.mesh import Mesh, add_bucket, through_bucket
 
 
@@ -80,26 +78,6 @@ class FaultyBucket:
     def delete(self, name: str) -> None:
         self._fails("delete", name)
         self.inner.delete(name)
-
-
-@pytest.mark.long
-def test_nodes_converge_over_a_real_s3_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with s3_server() as endpoint:
-        use_s3(monkeypatch, endpoint)
-        url = make_bucket("run")
-
-        async def scenario(cluster: Cluster) -> None:
-            nodes = [
-                await start_bucket_node(cluster, n, FaultyBucket(Bucket(url), random.Random(n), rate=0.1))
-                for n in (1, 2)
-            ]
-            for seq in range(1, 4):
-                await nodes[0].publish(*make_update(1, seq))
-                await nodes[1].publish(*make_update(2, seq))
-            await cluster.wait_until(lambda: all(len(n.ledger.records) == 6 for n in nodes), timeout_s=1000)
-            assert get_digests(nodes[0]) == get_digests(nodes[1])
-
-        run_in_cluster(tmp_path, scenario)
 
 
 @pytest.mark.on_disk

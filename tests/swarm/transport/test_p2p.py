@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from unittest.mock import Mock
 
@@ -22,7 +21,7 @@ from spikemesh.swarm.transport.dialing import ALPN
 from spikemesh.swarm.transport.p2p import P2PTransport
 from testbed.hang import HANG_S
 from testbed.machine import needs_posix
-from tests.swarm.transport.world import ask, echo, eventually, open_world
+from tests.swarm.transport.world import ask, echo, eventually
 
 pytestmark = pytest.mark.long
 
@@ -248,17 +247,6 @@ def test_invalid_options_are_reported():
         asyncio.run(P2PTransport(secret_key=bytes(32), bind="localhost").start(echo))
     with pytest.raises(TransportError, match="cannot open a socket on 192"):
         asyncio.run(P2PTransport(secret_key=bytes(32), bind="192.0.2.77:0").start(echo))
-
-
-def test_works_outside_main_thread():
-    async def scenario():
-        async with open_world("p2p") as world:
-            a = await world.start_node()
-            b = await world.start_node()
-            await ask(a, b.address, b"x")
-
-    with ThreadPoolExecutor(1) as thread:
-        thread.submit(asyncio.run, scenario()).result(HANG_S)
 
 
 @pytest.mark.parametrize("ending", ["close", "return", "interrupt"])

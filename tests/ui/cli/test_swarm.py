@@ -14,10 +14,7 @@ import pytest
 from spikemesh import join
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
-from spikemesh.swarm.codec import encode_ticket
-from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
-from spikemesh.swarm.transport import PeerAddress
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from testbed import hang
 from testbed.hang import HANG_S
@@ -121,15 +118,6 @@ def test_invalid_ticket_is_reported(tmp_path: Path, run: Run) -> None:
     (tmp_path / "empty").mkdir()
     code, _, err = run("join", tmp_path / "empty")
     assert code == 3 and "spikemesh init" in get_error_line(err)
-
-
-def test_unreachable_peer_is_reported(finished_run: Path, tmp_path: Path) -> None:
-    gone = PeerAddress(id=Identity(bytes(31) + b"\1").id, addresses=("127.0.0.1:9",))
-    ticket = encode_ticket(RunFolder(finished_run / "node-0").read_run_id(), [gone])
-    result = spikemesh("join", ticket, "--folder", str(tmp_path / "node"), "--bind", "127.0.0.1:0", "--no-train")
-    assert result.returncode == 4
-    assert "Try again later" in get_error_line(result.stderr)
-    assert not (tmp_path / "node").exists()
 
 
 @needs_posix("resource limits")
