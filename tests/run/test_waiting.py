@@ -197,10 +197,11 @@ async def test_new_ticket_gives_peers_and_relays_but_no_bucket(
     page.return_value = replace(current, relays=RELAY, buckets=("s3://trap",))
     await asyncio.sleep(SOON_S)
     assert guest.count(Code.TICKET_CHANGED) == 1, "the page has no say while a sealer responds"
+    guest.folder.write_config(guest.folder.read_config().with_options({"hours": "22-7"}))
     await sealer.stop()
     await asyncio.sleep(2 * SOON_S)
     config = guest.folder.read_config()
-    assert (config.relay, config.bucket) == (own_relay or RELAY, ())
+    assert (config.relay, config.bucket, config.hours) == (own_relay or RELAY, (), "22-7")
     assert guest.count(Code.TICKET_CHANGED) == guest.count(Code.NODE_STARTED) == 2
     await guest.stop()
 

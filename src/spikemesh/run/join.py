@@ -80,6 +80,21 @@ class JoinPlan:
     check_run: Callable[[Genesis], None] | None = None
 
 
+class _ConfigSaver:
+    """Saves a node's options once, so that a restart in the same process does not undo `spikemesh config`."""
+
+    def __init__(self, folder: RunFolder) -> None:
+        self._folder = folder
+        self._saved: NodeConfig | None = None
+
+    def save(self, config: NodeConfig) -> None:
+        if self._saved is None:
+            self._folder.write_config(config)
+        elif config.relay != self._saved.relay:  # Of all options, a page's new ticket can change only this one.
+            self._folder.write_config(self._folder.read_config().with_options({"relay": config.relay}))
+        self._saved = config
+
+
 def prepare_join(
     run: str | Path,
     folder: Path | None,
@@ -162,10 +177,11 @@ async def run_node(
     """
     duration = plan.config.duration
     deadline_s = SystemClock().boottime_s() + parse_duration(duration) if duration else None
+    saver = _ConfigSaver(plan.folder)
     with contextlib.suppress(TimeLimit):
         while True:
             try:
-                return await _run_with_ticket(plan, until, listeners, deadline_s, recovery)
+                return await _run_with_ticket(plan, saver, until, listeners, deadline_s, recovery)
             except TicketChanged as change:
                 config = Target(plan.folder, change.ticket).apply_ticket(plan.config)
                 plan = replace(plan, config=config, contact=make_contact(change.ticket, plan.folder, change.ticket_url))
@@ -173,6 +189,7 @@ async def run_node(
 
 async def _run_with_ticket(
     plan: JoinPlan,
+    saver: _ConfigSaver,
     until: Callable[[Coroutine[None, None, None]], Awaitable[None]],
     listeners: Sequence[Listener],
     deadline_s: float | None,
@@ -210,6 +227,7 @@ async def _run_with_ticket(
             model=plan.model,
             contact=contact,
             listeners=listeners,
+            save_config=saver.save,
             cleanup=plan.cleanup,
             accept_run=accept_run,
             is_serving=True,

@@ -28,7 +28,7 @@ from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetc
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import check_pooling
 from spikemesh.run.damage import restore_files, save_backups
-from spikemesh.run.folder import FolderCleanup, Origin, RunFolder, explain_foreign_records
+from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
 from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.event_log import log_event
@@ -95,7 +95,7 @@ async def open_node(
     model: ModelFunctions,
     contact: Contact | None,
     listeners: Sequence[Listener] = (),
-    save_config: bool = True,
+    save_config: Callable[[NodeConfig], None] = lambda _: None,
     cleanup: FolderCleanup | None = None,
     accept_run: Callable[[Roster, EventBus], None] = lambda *_: None,
     is_serving: bool = False,
@@ -110,7 +110,7 @@ async def open_node(
         contact: The content of the ticket, or None if the node is restarted without one. If the folder lacks the
             genesis or the initial weights, they are downloaded from a bucket or from the ticket's peers.
         listeners: Callbacks that receive the node's events, in addition to the folder's event log.
-        save_config: Whether to save `config` in the folder once the node is listening and has accepted the run.
+        save_config: Called with `config` once the node is listening and has accepted the run.
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
         accept_run: Called in a thread before any weights are downloaded. It can refuse the run by raising.
         is_serving: Whether a sealer pools its guests' updates and measures the validation curve. A node that runs for
@@ -119,11 +119,15 @@ async def open_node(
     """
     origin = None if contact is None else contact.origin
 
+    def save_choices() -> None:
+        save_config(config)
+        if origin is not None:
+            folder.write_origin(origin)
+
     async def accept(genesis: Genesis) -> None:
         roster = await load_or_fetch_roster(store, transport, buckets, genesis, contact)
         await asyncio.to_thread(accept_run, roster, events)
-        if save_config:  # This happens only now, so that options that cannot work are not remembered.
-            _save_choices(folder, config, origin)
+        save_choices()  # This happens only now, so that options that cannot work are not remembered.
 
     last_stats = folder.read_statistics()
     with cleanup or contextlib.nullcontext(), Store.open(folder.path, repair=True) as store:
@@ -146,7 +150,7 @@ async def open_node(
             expected_run_id = folder.read_run_id() if contact is None else contact.run_id
             buckets = [open_bucket(url, expected_run_id, rate_limiter, folder.path) for url in config.bucket]
             if origin is not None and not folder.has_genesis:  # The node may be stopped before a sealer responds.
-                _save_choices(folder, config, origin)
+                save_choices()
             waiter = Waiter(origin, clock, events, deadline_s)
             genesis = await waiter.retry(partial(load_or_fetch_genesis, folder, transport, buckets, contact, accept))
             model = model.for_run(genesis)
@@ -242,12 +246,6 @@ async def _listen(
     finally:
         await transport.close()
         discard(folder.ticket_path)  # Do not mask the original error if the disk is full or read-only.
-
-
-def _save_choices(folder: RunFolder, config: NodeConfig, origin: Origin | None) -> None:
-    folder.write_config(config)
-    if origin is not None:
-        folder.write_origin(origin)
 
 
 def _list_known_peers(folder: RunFolder, contact: Contact | None) -> tuple[PeerAddress, ...]:

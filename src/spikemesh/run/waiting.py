@@ -123,7 +123,7 @@ class Waiter:
 
         ticket = replace(ticket, buckets=())  # The node would use a bucket with its owner's credentials.
         if ticket.run_id != origin.run_id:
-            hint = "This node stays with its own. If you trust the new run, join it in another folder (--folder)."
+            hint = "This node keeps its run. To trust the new one, stop the node, move its folder, and join again."
             self._warn_once(f"{origin.ticket_url} now names a different run", hint)
         elif ticket != decode_ticket(origin.ticket):
             self._events.emit(Notice.info(Code.TICKET_CHANGED, "the run's page has a new ticket; reconnecting"))

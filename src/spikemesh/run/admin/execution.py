@@ -15,6 +15,7 @@ import msgspec
 
 from spikemesh.errors import ModerationError, StoreCorrupt, TicketError
 from spikemesh.run.admin.outcome import Outcome, compare
+from spikemesh.run.costs.consent import accept_costs
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore.file import open_sum, read_point_buffers, read_point_records
 from spikemesh.run.restore.points import FOLDER_NAME
@@ -145,6 +146,7 @@ async def _greet_reported_sealers(node: Node) -> None:
 async def _sign_and_deliver(node: Node, folder: RunFolder, command: Command) -> Outcome:
     if command.is_decision and node.admin is not None:
         change = await _decide(node, node.admin, folder, command)
+        accept_costs(folder, node.ledger.roster)  # The node would ask for consent once the admin key is offline.
         is_signed = True
     else:
         is_signed = command.should_seal and await node.sealer.seal()

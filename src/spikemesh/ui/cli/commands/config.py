@@ -128,6 +128,7 @@ def _replace_key(folder: Path) -> None:
     if old_id in roster.sealers:
         command = f"spikemesh admin sealer FOLDER {new_identity.id.hex()}"
         print(f"the new key is not a sealer. The admin can name it with: {command}")
+        print(f"and remove the old one with: spikemesh admin sealer FOLDER {old_id.hex()} --remove")
     if old_id in roster.banned and not roster.genesis.is_public:  # The ban has also revoked its invite.
         print(f"get a new ticket, and start it with: spikemesh join TICKET --folder {quote_path(folder)}")
     else:
