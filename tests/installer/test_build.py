@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from installer.build import choose_wheels
-from spikemesh.ui.site.packages import pin_dependencies
+from spikemesh.ui.site.packages import build_packages, pin_dependencies
 from spikemesh.utils.system import install
 from testbed.installer.host import PINS, write_model_wheel, write_stand_in_release, write_wheel
 
@@ -79,9 +79,11 @@ def test_dependency_that_volunteers_cannot_get_is_refused(
         pin_dependencies([write_model_wheel(tmp_path, requirement)], PINS)
 
 
-def test_package_without_a_family_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="entry point"):
-        pin_dependencies([write_wheel(tmp_path, "mine", "1.0")], PINS)
+def test_package_without_the_runs_family_is_refused(tmp_path: Path) -> None:
+    wheel = write_model_wheel(tmp_path)
+    assert build_packages([wheel], PINS, "mine").wheels
+    with pytest.raises(ValueError, match="entry point 'yours'"):
+        build_packages([wheel], PINS, "yours")
 
 
 def test_incomplete_script_does_nothing(tmp_path: Path) -> None:

@@ -74,6 +74,7 @@ def load_chosen_family(model: str) -> type[Family]:
     from importlib.metadata import entry_points
 
     if not NAME_PATTERN.fullmatch(model):
+        _import_file.cache_clear()  # In a notebook, the user may have edited the file since the last run.
         return load_family_file(Path(model))
     installed = [DEFAULT_FAMILY, *sorted(entry_points(group=ENTRY_POINT_GROUP).names)]
     if model not in installed and not _find_remembered_file(model):

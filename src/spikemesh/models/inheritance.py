@@ -25,6 +25,8 @@ from spikemesh.models.earlier_run import EarlierRun
 from spikemesh.models.loading import read_model
 from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import ModelConfig
+from spikemesh.models.transformers.family import TransformersFamily
+from spikemesh.models.transformers.source import choose_defaults
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import PERMISSION_OPTIONS, decode_dataset
 from spikemesh.run.create import read_inherited_options
@@ -92,6 +94,9 @@ class PretrainedModel:
             if preset in PRESET_NAMES and not isinstance(family, SpikingFamily):
                 raise ValueError(f"the preset {preset} describes a spiking model. Omit it, or pass a TOML file")
             configs = load_preset(preset, {}, type(family), family.files)
+            if isinstance(family, TransformersFamily):
+                defaults = choose_defaults(family, configs.train)
+                configs = load_preset(preset, {}, type(family), family.files, defaults=defaults)
             if is_users_preset and _asks_for_other_shape(configs, family):
                 on_notice(_describe_kept_shape(source, preset))
             source_values |= flatten_sections({"train": configs.train.to_dict(), "outer": configs.outer.to_dict()})
@@ -147,13 +152,13 @@ def inherit_options(
     """Return the options of a node that continues from `source`.
 
     A run's folder passes on its saved options, except for its buckets, which do not hold the new run. The other
-    arguments replace saved options. A new dataset inherits neither the old one's column nor its permissions.
+    arguments replace saved options. A new dataset inherits no column, evaluation text or permission of the old one.
 
     Raises:
         DataError: If `eval_data` cannot be used.
     """
     saved = read_inherited_options(source)
-    dropped = ("data", "column", *PERMISSION_OPTIONS) if has_new_data else ()
+    dropped = ("data", "eval-data", "column", *PERMISSION_OPTIONS) if has_new_data else ()
     options = {name: value for name, value in saved.items() if name not in dropped}
     if column is not None:
         options["column"] = column

@@ -145,9 +145,8 @@ def create_requested_run(
         return None
     old_genesis = None if old_folder is None else old_folder.read_genesis()
     name = request.name or (DEFAULT_NAME if old_genesis is None else old_genesis.name)
-    public = request.public
-    if public is None:
-        public = old_genesis is not None and old_genesis.is_public
+    was_public = old_genesis is not None and old_genesis.is_public
+    public = was_public if request.public is None else request.public
     if is_attached_source(source):
         if any((request.data, request.column, request.preset, request.overrides, request.eval_data)):
             raise ValueError(f"{source} is trained with `attach`, so its script chooses the data and the config")
@@ -161,6 +160,8 @@ def create_requested_run(
     model = PretrainedModel.read(source, earlier, request.preset, request.overrides, public=public, on_notice=on_notice)
     refuse_unused_overrides(model.configs, request.overrides)
     options = inherit_options(source, request.column, request.eval_data, has_new_data=request.data is not None)
+    if was_public and not public:
+        options.pop("train", None)  # The organizer of a public run only seals, but a private run needs its founder.
     column = str(options.get("column", DEFAULT_COLUMN))
     chat_template = model.configs.family.chat_template
     corpus = None

@@ -102,8 +102,6 @@ def read_inherited_options(source: Path) -> dict[str, object]:
     options = get_changed_options(folder.read_config())
     options.pop("bucket", None)
     options.pop("seed", None)
-    if folder.read_genesis().is_public:
-        options.pop("train", None)  # Its organizer only seals, but the first node of a private run must train.
     return options
 
 

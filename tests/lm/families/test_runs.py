@@ -14,6 +14,7 @@ import pytest
 
 import spikemesh
 from spikemesh.errors import ModelMismatch
+from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from testbed.hang import HANG_S, wait_until
 from tests.lm.families.conftest import EXAMPLE, SOURCE, TEXT, write_source
@@ -75,6 +76,15 @@ def test_file_of_another_run_is_named_and_can_be_replaced(created: spikemesh.Run
     with pytest.raises(ModelMismatch, match=re.escape(str(other))):
         train(created)
     train(created, model=tmp_path / "mine.py")
+
+
+def test_an_edit_of_the_file_reaches_doctor_and_the_next_run(created: spikemesh.Run, tmp_path: Path, run: Run) -> None:
+    assert run("config", created.path, "--set", "train=false")[0] == 0
+    model = write_source(tmp_path / "mine.py", SOURCE.replace("LeakyReLU", "ELU"))
+    edited = spikemesh.create(tmp_path / "edited", model=model, data=TEXT)
+    old, new = (RunFolder(handle.path).read_genesis().reference_losses for handle in (created, edited))
+    assert old != new
+    assert "another reference loss" in " ".join(run("doctor", created.path)[1].split())
 
 
 def test_new_run_continues_the_same_function(created: spikemesh.Run, tmp_path: Path) -> None:

@@ -69,6 +69,12 @@ def test_defaults(tmp_path: Path) -> None:
     with pytest.raises(ModelMismatch, match="at most 128 tokens"):
         choose_model(str(tmp_path), None, {"train.seq_len": CONTEXT_LENGTH + 1})
 
+    preset = tmp_path / "preset.toml"
+    preset.write_text("[train]\nweight_decay = 0.3")
+    first = spikemesh.create(tmp_path / "first", model=tmp_path, preset=preset, overrides={"model.pretrained": False})
+    second = spikemesh.create(tmp_path / "second", init_from=first, preset=preset)
+    assert RunFolder(second.path).read_genesis().train == RunFolder(first.path).read_genesis().train
+
 
 @pytest.mark.parametrize(
     "problem", ["lack the weights", "do not fit", "damaged", "contain code", "own folder", "attach"]

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from spikemesh.lm import create
 from spikemesh.lm.data.local import list_local_files
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
@@ -114,6 +115,16 @@ def test_later_commands_keep_the_installer_without_its_sources(folder: RunFolder
     for site in (SITE, Path("next-site")):
         assert read_files(site / "install") == installer
         assert all(word in read_unpacked(site) for word in (b"Lovelace", b"Limericks", b"mine:Mine"))
+
+
+def test_next_run_drops_what_belongs_to_other_code_and_data(
+    folder: RunFolder, text: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compute_losses = create.compute_reference_losses
+    monkeypatch.setattr(create, "compute_reference_losses", lambda family: compute_losses(family) + 1)
+    assert run("init", "next", "--from", "open", "--data", text)[0] == 0
+    assert b"mine:Mine" not in read_unpacked(Path("next-site"))
+    assert folder.read_config().eval_data and not RunFolder(Path("next")).read_config().eval_data
 
 
 def test_default_release_must_be_the_installed_one(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,6 +15,7 @@ import msgspec
 from spikemesh.errors import InvalidData, ModelMismatch, require_extras
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.registry import MAX_FILES_BYTES, NAME_PATTERN
+from spikemesh.lm.train.config import TrainConfig
 from spikemesh.models.transformers.family import TRIALS, TRIALS_LOCK, TransformersFamily
 from spikemesh.models.transformers.files import (
     CHAT_TEMPLATE,
@@ -63,6 +64,15 @@ def load_model_preset(location: str, preset: str | Path | None, overrides: Mappi
 
     family, train, _ = load_preset(preset, overrides, TransformersFamily, files)
     assert isinstance(family, TransformersFamily)
+    defaults = choose_defaults(family, train)
+    _, train, outer = load_preset(preset, overrides, TransformersFamily, files, defaults=defaults)
+    family.check_seq_len(train.seq_len)
+    family.fetch_weights = partial(_fetch_weights, location, folder.name)  # The Hub's cache names it by its commit.
+    return Preset(family, train, outer)
+
+
+def choose_defaults(family: TransformersFamily, train: TrainConfig) -> dict[str, object]:
+    """Return the training options that depend on the model. A preset or an override may replace them."""
     model = family.architecture
     defaults: dict[str, object] = {"train.seq_len": min(train.seq_len, model.context_length or train.seq_len)}
     if not family.config.pretrained:
@@ -70,10 +80,7 @@ def load_model_preset(location: str, preset: str | Path | None, overrides: Mappi
         defaults["train.warmup_steps"] = 100
         defaults["train.batch_size"] = 16
         defaults["train.budget_tokens"] = 20 * family.num_parameters  # Hoffmann et al. 2022
-    _, train, outer = load_preset(preset, overrides, TransformersFamily, files, defaults=defaults)
-    family.check_seq_len(train.seq_len)
-    family.fetch_weights = partial(_fetch_weights, location, folder.name)  # The Hub's cache names it by its commit.
-    return Preset(family, train, outer)
+    return defaults
 
 
 def _fetch(location: str, names: list[str], commit: str | None = None) -> Path:

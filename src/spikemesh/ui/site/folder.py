@@ -112,7 +112,8 @@ def prepare_site(
         return Draft(config, release, _read_saved_packages(saved_in))
     if release is None:
         raise SpikemeshError("a package is a part of the installer, which needs a release.", hint=SOURCE_HINT)
-    return Draft(config, release, build_packages(request.packages, release.index.pins))
+    packages = build_packages(request.packages, release.index.pins, folder.read_genesis().architecture)
+    return Draft(config, release, packages)
 
 
 def _apply_request(config: SiteConfig, request: SiteRequest) -> SiteConfig:

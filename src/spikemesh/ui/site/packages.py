@@ -15,7 +15,7 @@ import msgspec
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from spikemesh.lm.registry import ENTRY_POINT_GROUP
+from spikemesh.lm.registry import BUILT_IN, ENTRY_POINT_GROUP
 from spikemesh.ui.site.release import find_installed_origin
 
 PURE_WHEEL_NAME = re.compile(r"[\w.+-]+-(py2\.)?py3-none-any\.whl", re.ASCII)
@@ -31,8 +31,8 @@ class Packages(msgspec.Struct, frozen=True):
 NO_PACKAGES = Packages(wheels={}, pins={})
 
 
-def build_packages(sources: Sequence[Path], release_pins: Mapping[str, str]) -> Packages:
-    """Build each of these project folders or wheels. Raise `ValueError` if one is unfit."""
+def build_packages(sources: Sequence[Path], release_pins: Mapping[str, str], family_name: str) -> Packages:
+    """Build these project folders or wheels. Raise `ValueError` if one is unfit, or if none has the run's family."""
     with tempfile.TemporaryDirectory() as folder:
         for source in sources:
             _build_wheel(source, folder)
@@ -40,6 +40,7 @@ def build_packages(sources: Sequence[Path], release_pins: Mapping[str, str]) -> 
         for path in paths:
             if not PURE_WHEEL_NAME.fullmatch(path.name):
                 raise ValueError(f"{path.name} would not run on every system. A package must be pure Python.")
+        _require_family(paths, family_name)
         wheels = {path.name: path.read_bytes() for path in paths}
         return Packages(wheels, pin_dependencies(paths, release_pins))
 
@@ -60,17 +61,22 @@ def _build_wheel(source: Path, output: str) -> None:
         raise ValueError(f"cannot build {source}, for the reason above.")
 
 
+def _require_family(paths: Sequence[Path], name: str) -> None:
+    packages = metadata.distributions(path=[*map(str, paths)])
+    has_family = any(package.entry_points.select(group=ENTRY_POINT_GROUP, name=name) for package in packages)
+    if not has_family and name not in BUILT_IN:
+        raise ValueError(f"no package has the run's entry point {name!r} in the group {ENTRY_POINT_GROUP}.")
+
+
 def pin_dependencies(paths: Sequence[Path], release_pins: Mapping[str, str]) -> dict[str, str]:
     """Return the pins that the release lacks for these wheels, with the versions that are installed here.
 
     The run's reference losses were computed with those versions.
 
     Raises:
-        ValueError: The wheels have no model family, or volunteers could not get one of their dependencies.
+        ValueError: Volunteers could not get one of their dependencies.
     """
     packages = {canonicalize_name(package.name): package for package in metadata.distributions(path=[*map(str, paths)])}
-    if packages and not any(package.entry_points.select(group=ENTRY_POINT_GROUP) for package in packages.values()):
-        raise ValueError(f"no package has an entry point in the group {ENTRY_POINT_GROUP}.")
     tested = {canonicalize_name(name): version for name, version in release_pins.items()}
 
     pins: dict[str, str] = {}

@@ -6,6 +6,7 @@ its immutable definition, with the architecture, the hyperparameters and the has
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -157,10 +158,12 @@ def init(
         name = None if name is None else check_run_name(name)
     require_extras("node", "train")
     from spikemesh.diloco.attached_run import is_attached_source
+    from spikemesh.lm.reference import losses_agree
     from spikemesh.models.new_run import RunRequest, create_requested_run
     from spikemesh.run.restore.points import get_run_folder
     from spikemesh.ui.cli.commands.site import print_gaps
     from spikemesh.ui.site.folder import SiteRequest, create_site, prepare_site
+    from spikemesh.ui.site.packages import NO_PACKAGES
     from spikemesh.utils.files.hub import check_dataset_exists, join_locations
 
     location = join_locations(data) if data else None
@@ -210,6 +213,9 @@ def init(
     if draft is None:
         _print_private_steps(run, request)
     else:
+        old_losses = earlier.read_genesis().reference_losses if earlier is not None and was_public else ()
+        if not losses_agree(run.read_genesis().reference_losses, old_losses):
+            draft = replace(draft, packages=NO_PACKAGES)  # Any package of the old site has other code for the model.
         path = create_site(run, draft)
         print_gaps(run, draft, path)
         _print_public_steps(run, path)
