@@ -25,7 +25,7 @@ from spikemesh.run.costs.capacity import check_join
 from spikemesh.run.costs.consent import Consent, accept_costs
 from spikemesh.run.costs.usage import Costs, TrainingUsage, describe_usage, estimate_costs
 from spikemesh.run.damage import Recovery
-from spikemesh.run.folder import FolderCleanup, RunFolder
+from spikemesh.run.folder import CONFIG, FolderCleanup, RunFolder
 from spikemesh.run.keys import keep_ticket_current, renew_identity
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.health import describe_finished
@@ -83,15 +83,14 @@ class JoinPlan:
 class _ConfigSaver:
     """Saves a node's options once, so that a restart in the same process does not undo `spikemesh config`."""
 
-    def __init__(self, folder: RunFolder) -> None:
-        self._folder = folder
+    def __init__(self) -> None:
         self._saved: NodeConfig | None = None
 
-    def save(self, config: NodeConfig) -> None:
-        if self._saved is None:
-            self._folder.write_config(config)
+    def save(self, folder: RunFolder, config: NodeConfig) -> None:
+        if self._saved is None or not (folder.path / CONFIG).exists():
+            folder.write_config(config)
         elif config.relay != self._saved.relay:  # Of all options, a page's new ticket can change only this one.
-            self._folder.write_config(self._folder.read_config().with_options({"relay": config.relay}))
+            folder.write_config(folder.read_config().with_options({"relay": config.relay}))
         self._saved = config
 
 
@@ -177,7 +176,7 @@ async def run_node(
     """
     duration = plan.config.duration
     deadline_s = SystemClock().boottime_s() + parse_duration(duration) if duration else None
-    saver = _ConfigSaver(plan.folder)
+    saver = _ConfigSaver()
     with contextlib.suppress(TimeLimit):
         while True:
             try:

@@ -95,7 +95,7 @@ async def open_node(
     model: ModelFunctions,
     contact: Contact | None,
     listeners: Sequence[Listener] = (),
-    save_config: Callable[[NodeConfig], None] = lambda _: None,
+    save_config: Callable[[RunFolder, NodeConfig], None] = RunFolder.write_config,
     cleanup: FolderCleanup | None = None,
     accept_run: Callable[[Roster, EventBus], None] = lambda *_: None,
     is_serving: bool = False,
@@ -110,7 +110,7 @@ async def open_node(
         contact: The content of the ticket, or None if the node is restarted without one. If the folder lacks the
             genesis or the initial weights, they are downloaded from a bucket or from the ticket's peers.
         listeners: Callbacks that receive the node's events, in addition to the folder's event log.
-        save_config: Called with `config` once the node is listening and has accepted the run.
+        save_config: Saves `config` in the folder, once the node is listening and has accepted the run.
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
         accept_run: Called in a thread before any weights are downloaded. It can refuse the run by raising.
         is_serving: Whether a sealer pools its guests' updates and measures the validation curve. A node that runs for
@@ -120,7 +120,7 @@ async def open_node(
     origin = None if contact is None else contact.origin
 
     def save_choices() -> None:
-        save_config(config)
+        save_config(folder, config)
         if origin is not None:
             folder.write_origin(origin)
 

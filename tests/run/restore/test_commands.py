@@ -177,7 +177,7 @@ def test_a_misused_restore_point_gets_advice_that_works(template: PoisonedRun, t
     (point,) = spikemesh.open(path).restore_points()
     out = tmp_path / "model.safetensors"
     for words in (("inspect", point.path), ("merge", point.path, point.path, "-o", out)):
-        assert f"Export it first with `spikemesh export {point.path} " in run(*words)[2]
+        assert f"Export it first with `spikemesh export {point.path}`" in run(*words)[2]
     for name in ("backup.zip", point.path.name):
         backup = shutil.copy(point.path, tmp_path / name)
         for words in (("eval", backup, "--data", __file__), ("export", backup, "-o", out)):

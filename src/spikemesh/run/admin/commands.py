@@ -120,7 +120,7 @@ def _send(folder: RunFolder, model: ModelFunctions, command: Command) -> Reply:
 async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: Command) -> Reply:
     config = replace(folder.read_config(), train=False, duration="")
     async with (
-        open_node(folder, config, model=model, contact=None, listeners=[_warn]) as session,
+        open_node(folder, config, model=model, contact=None, listeners=[_warn], save_config=lambda *_: None) as session,
         asyncio.TaskGroup() as group,
     ):
         running = group.create_task(session.node.run())
