@@ -19,13 +19,14 @@ from spikemesh.errors import DuplicateKey, StoreError, missing_packages, require
 from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.mailbox import serve_commands
 from spikemesh.run.bootstrap import Contact, make_contact
+from spikemesh.run.config.node_config import FILE_NAME as CONFIG
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset, decode_path
 from spikemesh.run.config.parsing import parse_duration
 from spikemesh.run.costs.capacity import check_join
 from spikemesh.run.costs.consent import Consent, accept_costs
 from spikemesh.run.costs.usage import Costs, TrainingUsage, describe_usage, estimate_costs
 from spikemesh.run.damage import Recovery
-from spikemesh.run.folder import CONFIG, FolderCleanup, RunFolder
+from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import keep_ticket_current, renew_identity
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.health import describe_finished
