@@ -57,7 +57,7 @@ def test_card_gets_cuda_and_a_running_node_is_not_replaced(volunteer: Volunteer,
     publish(volunteer.host, write_stand_in_spikemesh(tmp_path, "cp312-abi3-win_amd64", "second"))
     with volunteer.start("spikemesh", stdout=subprocess.PIPE) as node:
         node.stdout.readline()
-        assert "Run `spikemesh stop" in volunteer.run(install)
+        assert "`spikemesh stop`" in volunteer.run(install)
     output = volunteer.run(format_install_commands(url, "s3")["Windows"], "spikemesh")
     assert json.loads(output.splitlines()[-1]) == expected | {"spikemesh": "second", "s3fs": PINS["s3fs"]}, output
 

@@ -146,7 +146,8 @@ async def _greet_reported_sealers(node: Node) -> None:
 async def _sign_and_deliver(node: Node, folder: RunFolder, command: Command) -> Outcome:
     if command.is_decision and node.admin is not None:
         change = await _decide(node, node.admin, folder, command)
-        accept_costs(folder, node.ledger.roster)  # The node would ask for consent once the admin key is offline.
+        with contextlib.suppress(StoreError):  # A full disk must not keep the decision from being delivered.
+            accept_costs(folder, node.ledger.roster)  # Otherwise the node asks for consent once the key is offline.
         is_signed = True
     else:
         is_signed = command.should_seal and await node.sealer.seal()
