@@ -91,7 +91,10 @@ class _ConfigSaver:
         if self._saved is None or not (folder.path / CONFIG).exists():
             folder.write_config(config)
         elif config.relay != self._saved.relay:  # Of all options, a page's new ticket can change only this one.
-            folder.write_config(folder.read_config().with_options({"relay": config.relay}))
+            with contextlib.suppress(StoreError):  # The user may be editing the file.
+                current = folder.read_config()
+                if current.relay == self._saved.relay:
+                    folder.write_config(current.with_options({"relay": config.relay}))
         self._saved = config
 
 

@@ -13,7 +13,7 @@ import contextlib
 
 import msgspec
 
-from spikemesh.errors import ModerationError, StoreCorrupt, TicketError
+from spikemesh.errors import ModerationError, StoreCorrupt, StoreError, TicketError
 from spikemesh.run.admin.outcome import Outcome, compare
 from spikemesh.run.costs.consent import accept_costs
 from spikemesh.run.folder import RunFolder
