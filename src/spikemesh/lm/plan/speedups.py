@@ -36,9 +36,9 @@ MEASURED_SPEEDUPS = (
     Speedup("guest", 1, 240, "spiking", 1.2),
     Speedup("guest", 1, 240, "transformer", 1.1),
     Speedup("guest", 4, 240, "spiking", 3.4),
-    Speedup("guest", 4, 240, "transformer", 3.0),
+    Speedup("guest", 4, 240, "transformer", 3.3),
     Speedup("guest", 32, 240, "spiking", 14.5),
-    Speedup("guest", 32, 240, "transformer", 10.7),
+    Speedup("guest", 32, 240, "transformer", 12.0),
 )
 """The guests' pools arrived a quarter of a round after their round had ended."""
 
