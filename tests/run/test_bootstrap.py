@@ -10,6 +10,7 @@ from unittest import mock
 import numpy as np
 import pytest
 from blake3 import blake3
+from msgspec.structs import replace
 
 from spikemesh.errors import DataError, PeerUnreachable
 from spikemesh.models.model_functions import LANGUAGE_MODEL
@@ -33,26 +34,21 @@ from spikemesh.swarm.codec import (
     encode_message,
     write_tensors,
 )
-from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.swarm.transport.p2p import P2PTransport
 from spikemesh.utils.coordinates import TensorSpec
-from testbed.simulator.fixtures import ADMIN_KEY, INVITE, make_identity
+from testbed.simulator import fixtures
+from testbed.simulator.fixtures import INVITE, make_identity
 
 NUM_COORDINATES = 1_300_000
 THETA0 = np.random.default_rng(3).standard_normal(NUM_COORDINATES, np.float32)
 INITIAL_WEIGHTS = write_tensors({"theta0": THETA0})
 NUM_PARTS = -(-len(INITIAL_WEIGHTS) // PART_BYTES)
-GENESIS = Genesis(
-    name="large",
-    admin=ADMIN_KEY.id,
+GENESIS = replace(
+    fixtures.GENESIS,
     founder=make_identity(1).id,
-    default_invite=INVITE.id,
-    model={},
-    train={},
-    outer={},
     tensors=(TensorSpec("w", (NUM_COORDINATES,), NUM_COORDINATES, False),),
     init_hash=blake3(INITIAL_WEIGHTS).digest(),
     init_bytes=len(INITIAL_WEIGHTS),

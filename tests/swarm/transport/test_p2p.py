@@ -150,26 +150,18 @@ async def test_slow_handler_is_not_mistaken_for_dead_peer(world):
     assert a.statistics().num_connections_opened == 1
 
 
-async def test_idle_connections_are_closed_and_opened_again(world):
-    a = await world.start_node(limits=Limits(idle_timeout_s=1.0))
-    b = await world.start_node()
-    await ask(a, b.address, b"", max_reply_bytes=0)
-    await eventually(lambda: a.statistics().num_connections == b.statistics().num_connections == 0)
-    assert not a.statistics().departed and not b.statistics().departed
-    await ask(a, b.address, b"", max_reply_bytes=0)
-    assert a.statistics().num_connections_opened == 2
-
-
-async def test_wire_bytes_cover_messages_handshakes_and_closed_connections(world):
+async def test_idle_connection_is_closed_and_opened_again_and_its_wire_bytes_still_count(world):
     a = await world.start_node(limits=Limits(idle_timeout_s=1.0))
     b = await world.start_node()
     assert a.statistics().wire_sent_bytes == 0
     await ask(a, b.address, bytes(1_000_000), max_reply_bytes=1_000_000)
-    await eventually(lambda: a.statistics().num_connections == 0)
+    await eventually(lambda: a.statistics().num_connections == b.statistics().num_connections == 0)
+    assert not a.statistics().departed and not b.statistics().departed
     closed = a.statistics()
     for count in (closed.wire_sent_bytes, closed.wire_received_bytes, *a._pool.wire_bytes()):
         assert 1_000_000 < count < 1_800_000  # The message is counted once, plus retransmissions.
     await ask(a, b.address, bytes(1_000_000), max_reply_bytes=1_000_000)
+    assert a.statistics().num_connections_opened == 2
     assert a.statistics().wire_sent_bytes > closed.wire_sent_bytes + 1_000_000
     other = b.statistics()
     assert abs(other.wire_received_bytes - a.statistics().wire_sent_bytes) < 100_000
