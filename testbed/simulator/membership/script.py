@@ -96,6 +96,9 @@ class _RandomHistory:
             await self._continue_without_admin()
         if self._rng.random() < 0.25:
             await self._deliver_reset_late()
+        # A node deletes the blobs of an overtaken manifest only once their download has ended.
+        locks = [node.catch_up._lock for node in self._world.nodes]
+        await self._wait_until(lambda: not any(lock.locked() for lock in locks), "the end of all downloads")
         self._check()
         return self._summarize()
 

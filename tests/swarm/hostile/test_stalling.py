@@ -60,6 +60,7 @@ async def test_sealer_cannot_block_its_own_removal(cluster: Cluster, tmp_path: P
 
 async def test_removal_interrupts_the_download_of_the_removed_sealers_manifest(cluster: Cluster) -> None:
     admin = await cluster.start(0, prepare=keep_quiet)
+    await admin.admin.apply(AddSealer(peer_id(1)))
     sealer = await start_sealer(cluster, admin)
     node = await cluster.start(1, admin, sealer, prepare=keep_quiet)
     await sealer.publish(*make_update(ATTACKER, 1))
@@ -67,10 +68,15 @@ async def test_removal_interrupts_the_download_of_the_removed_sealers_manifest(c
     delay_replies(9)(sealer)
     node.catch_up.offer(sealer.ledger.manifest.signed, sealer.transport.address)
     await cluster.clock.sleep(1)
+    for seq in (1, 2):  # Overtake that manifest, so that nothing refers to its page when it arrives.
+        await node.publish(*make_update(1, seq))
+    await node.sealer.seal()
+    await cluster.wait_until(lambda: bool(node.ledger.find_strays()), timeout_s=10)
     await admin.admin.apply(RemoveSealer(sealer.id))
     node.ledger.add_decisions(admin.ledger.roster.signed)
     node.catch_up.offer(admin.ledger.manifest.signed, admin.transport.address)
-    await cluster.wait_until(lambda: node.ledger.manifest.rank == admin.ledger.manifest.rank, timeout_s=3)
+    await cluster.wait_until(lambda: node.ledger.manifest.rank >= admin.ledger.manifest.rank, timeout_s=3)
+    assert not node.ledger.find_strays()
 
 
 async def test_starting_node_waits_for_a_long_download_that_makes_progress(

@@ -275,6 +275,8 @@ class CatchUp:
             if self._ledger.can_adopt(signed):
                 manifest = await self._download_interruptibly(candidate)
                 if manifest is None:
+                    # If a higher manifest has been adopted meanwhile, nothing else would delete the downloaded blobs.
+                    await self._admission.change(self._ledger.collect_garbage, signed.blobs)
                     return False
                 await self._admission.change(self._ledger.adopt, manifest)
         except (TransportError, InvalidData, BlobMissing, StoreCorrupt) as error:
