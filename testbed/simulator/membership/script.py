@@ -96,9 +96,6 @@ class _RandomHistory:
             await self._continue_without_admin()
         if self._rng.random() < 0.25:
             await self._deliver_reset_late()
-        # A node deletes the blobs of an overtaken manifest only once their download has ended.
-        locks = [node.catch_up._lock for node in self._world.nodes]
-        await self._wait_until(lambda: not any(lock.locked() for lock in locks), "the end of all downloads")
         self._check()
         return self._summarize()
 
@@ -208,6 +205,9 @@ class _RandomHistory:
         ledgers = [node.ledger for node in self._world.nodes]
 
         def is_settled() -> bool:
+            # A running download may still change the model, and the node deletes its blobs only when it ends.
+            if any(node.catch_up._lock.locked() for node in self._world.nodes):
+                return False
             return all(ledger.records == ledgers[0].records and not ledger.is_full for ledger in ledgers)
 
         await self._wait_until(is_settled, "invariant 3: convergence of all nodes")
