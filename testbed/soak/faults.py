@@ -59,7 +59,7 @@ def partition(world: World, fault: Fault) -> None:
         return any(own.count_common(other) < min(len(own), len(other)) for other in others)
 
     world.activate(fault.target)
-    world.chores["limit"] = _limit_updates(world)
+    world.chores["limit"] = _limit_updates(world, spared=node)
     world.cut_off(node, world.workers["unlucky"], *(world.workers[role] for role in fault.bystanders))
     world.sleep_until(world.elapsed_s + fault.duration_s)
     world.wait("two sealers race", has_raced)
@@ -69,12 +69,14 @@ def partition(world: World, fault: Fault) -> None:
     del world.chores["limit"]
 
 
-def _limit_updates(world: World) -> Iterator[None]:
+def _limit_updates(world: World, spared: SoakNode) -> Iterator[None]:
+    """Hold the trainers at the limit. A sealer that is cut off is spared, as it needs enough updates to seal."""
     limit = sum(node.num_acknowledged for node in world.nodes) + MAX_UPDATES_APART
     while sum(node.num_acknowledged for node in world.nodes) < limit:
         yield
     for node in world.workers.values():
-        node.hold()
+        if node is not spared:
+            node.hold()
 
 
 def fill_disk(world: World, fault: Fault) -> None:
