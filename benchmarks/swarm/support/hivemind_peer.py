@@ -23,9 +23,10 @@ def main(num_values: int, seed: int, group_size: int, addresses: list[str]) -> N
         dht,
         prefix="values",
         target_group_size=group_size,
-        # Without these timeouts, hivemind waits forever for a dead peer.
+        # hivemind waits for a dead peer until these timeouts expire, so they decide the result. The second is just
+        # above an undisturbed round on the measured machine. Raise it on a slower one.
         next_chunk_timeout=5.0,
-        allreduce_timeout=60.0,
+        allreduce_timeout=7.0,
         start=True,
     )
     reply({"addresses": [str(address) for address in dht.get_visible_maddrs()]})
