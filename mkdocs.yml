@@ -109,7 +109,7 @@ nav:
           - design/membership.md
           - design/rival-resets.md
           - design/partitions.md
-          - design/pooling.md
+          - design/aggregation.md
           - design/one-pc.md
           - design/steering.md
           - design/continuing.md

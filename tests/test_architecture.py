@@ -62,7 +62,7 @@ UTILITIES = frozenset({"errors", "notices", "utils.progress", "utils.system", "u
 """Small modules that are quick to import. Every layer may import them, but `crdt` only the first."""
 
 UTILS = "utils.system.activity utils.config utils.coordinates utils.files utils.hardware"
-NODE = "swarm.pooling swarm.clock swarm.events swarm.identity swarm.ledger swarm.sync swarm.roles swarm.node"
+NODE = "public.screening swarm.clock swarm.events swarm.identity swarm.ledger swarm.sync swarm.roles swarm.node"
 SWARM = f"swarm.crdt swarm.codec swarm.store swarm.transport {NODE}"
 BELOW_LEDGER = "utils.coordinates utils.files swarm.crdt swarm.codec swarm.store"
 BELOW_SYNC = f"{BELOW_LEDGER} swarm.transport swarm.clock swarm.events swarm.identity swarm.ledger"
@@ -96,8 +96,8 @@ LAYERS: Mapping[str, Layer] = {
         "utils.coordinates utils.files kernels swarm.crdt",
         "numpy msgspec blake3 cryptography",
     ),
-    "swarm.pooling": _layer(
-        "pooling is arithmetic, which the benchmarks run without a node",
+    "public.screening": _layer(
+        "aggregation is arithmetic, which the benchmarks run without a node",
         "utils.coordinates utils.files swarm.crdt swarm.codec",
         "numpy msgspec blake3",
     ),
@@ -111,9 +111,11 @@ LAYERS: Mapping[str, Layer] = {
         "a node runs without torch and knows nothing about the model", BELOW_SYNC, "numpy msgspec blake3"
     ),
     "swarm.roles": _layer(
-        "a role only adds to what every node does", f"{BELOW_SYNC} swarm.sync swarm.pooling", "numpy msgspec blake3"
+        "a role only adds to what every node does", f"{BELOW_SYNC} swarm.sync public.screening", "numpy msgspec blake3"
     ),
-    "swarm.node": _layer("the node only puts its parts together", f"{BELOW_SYNC} swarm.sync swarm.pooling swarm.roles"),
+    "swarm.node": _layer(
+        "the node only puts its parts together", f"{BELOW_SYNC} swarm.sync public.screening swarm.roles"
+    ),
     "run": _layer(
         "a run receives its model as functions and plain data, and displays nothing",
         f"{UTILS} {SWARM} kernels checkpoint",

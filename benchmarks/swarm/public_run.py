@@ -1,4 +1,4 @@
-"""Measure a public run, whose sealers pool the updates of their guests.
+"""Measure a public run, whose sealers aggregate the updates of their guests.
 
 The parts are:
 

@@ -61,8 +61,12 @@ def play(plan: Plan, output: Path, *, installs: bool) -> dict[str, Any]:
     return {
         "loss": evaluate(output / "run", plan.stories / "test.jsonl.gz").bits_per_byte,
         "digests": {name: stats.digest for name, stats in rehearsal.final.items()},
-        "round_s": organizer.pooling.round_s,
-        "pools": {"all": organizer.num_pools, "averaged": organizer.num_averaged, "discarded": organizer.num_discarded},
+        "round_s": organizer.aggregator.round_s,
+        "aggregates": {
+            "all": organizer.num_aggregates,
+            "averaged": organizer.num_averaged,
+            "discarded": organizer.num_discarded,
+        },
         "guests": {
             guest.name: {"trained": meter.num_tokens, "used": used[meter.key], "seconds": meter.seconds}
             for guest, meter in rehearsal.meters.items()
@@ -74,9 +78,9 @@ def report_run(report: Report, result: Result) -> None:
     digests = result["digests"]
     report.at_most("digests", len(set(digests.values())), "digests", target=1, note=f"among {', '.join(digests)}")
     report.record("round", result["round_s"], "s", note="the default")
-    pools = result["pools"]
-    note = f"the partition averaged {pools['averaged']} and discarded {pools['discarded']}"
-    report.record("pools", pools["all"], "pools", note=note)
+    aggregates = result["aggregates"]
+    note = f"the partition averaged {aggregates['averaged']} and discarded {aggregates['discarded']}"
+    report.record("aggregates", aggregates["all"], "aggregates", note=note)
     report.record("loss", result["loss"], BPB, note="test split")
 
 

@@ -2,13 +2,13 @@
 
 The *speedup* is the time that one tuned AdamW worker needs for the swarm's loss, over the swarm's time. All steps count
 as equally long, and waiting counts as time. The swarms are emulated with the product's worker and sealer code. Guests
-have three sealers that screen them, and each pool arrives a quarter of a round late. The parts are:
+have three sealers that screen them, and each aggregate arrives a quarter of a round late. The parts are:
 
     short                16 members, and 4, 16 and 64 guests, for 20 rounds on `dict-gcide` (20 CPU minutes)
     spiking              1, 4 and 32 guests for 240 rounds on the books, with 0.2 M parameters (an hour)
     transformer          the same with a transformer (45 minutes)
     SETUP.peers          the largest swarm against a lone worker with Muon, and a data-parallel cluster
-    SETUP.late           the largest swarm, whose pools arrive a whole round late
+    SETUP.late           the largest swarm, whose aggregates arrive a whole round late
     processes            six real guest processes, against their emulation (5 minutes)
 
 SETUP is `short` or `spiking`. Each of these parts trains for up to an hour more.

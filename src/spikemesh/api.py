@@ -79,7 +79,7 @@ def create(
             when no node is running.
         relay: The servers that forward traffic between nodes that cannot connect directly: `"public"` (the default),
             `"none"`, or URLs separated by commas. Tickets pass them on.
-        public: Whether guests (workers without an invite) may train too. Sealers screen and pool their updates.
+        public: Whether guests (workers without an invite) may train too. Sealers screen and aggregate their updates.
             By default, only a run that continues a public one is public. Unlike `init --public`, this does not turn
             your own training off. Join with `train=False` to spare the guests the download of your updates.
         eval_data: Private text on which your node measures updates. The default is random parts of its dataset.

@@ -36,7 +36,7 @@ class Code(StrEnum):
 
     # Events of starting and stopping
     REQUESTING_RUN = auto()
-    WAITING_FOR_PLACE = auto()
+    WAITING_FOR_SLOT = auto()
     WAITING_FOR_RUN = auto()
     TICKET_CHANGED = auto()
     PAGE_TICKET_UNUSABLE = auto()
@@ -90,11 +90,11 @@ class Code(StrEnum):
     SEALER_LACKS_LOSS = auto()
     SEAL_FAILED = auto()
     SCORING_FAILED = auto()
-    BATCH_CLOSED = auto()
+    COHORT_CLOSED = auto()
     HARMFUL_GUESTS = auto()
     STEP_SHORTENED = auto()
-    POOL_WITHHELD = auto()
-    POOLING_FAILED = auto()
+    AGGREGATE_WITHHELD = auto()
+    AGGREGATION_FAILED = auto()
 
     # Events of buckets
     BUCKET_WAS_EMPTY = auto()
@@ -180,7 +180,7 @@ class Code(StrEnum):
     SEAL_OVERDUE = auto()
     BRANCH_WAITING = auto()
     BUDGET_NEARLY_FULL = auto()
-    POOLING_PAUSED = auto()
+    AGGREGATION_PAUSED = auto()
     GUEST_WORK_UNUSED = auto()
     GUESTS_WAITING = auto()
 
@@ -215,7 +215,7 @@ class Code(StrEnum):
     PAUSED_BUDGET_FULL = auto()
     PAUSED_FOR_CONSENT = auto()
     PAUSED_FOR_DATA = auto()
-    PAUSED_FOR_SEALER = auto()
+    PAUSED_FOR_AGGREGATOR = auto()
 
     # Conditions: what else the node is doing
     NEVER_STARTED = auto()

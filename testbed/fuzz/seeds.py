@@ -31,7 +31,7 @@ from testbed.simulator.fixtures import (
     GENESIS,
     NUM_COORDINATES,
     RUN_ID,
-    make_pool_update,
+    make_aggregate_update,
     make_proof,
     make_update,
     peer_id,
@@ -42,7 +42,7 @@ MODEL_SIZES = (1, 67, 300, CHUNK_COORDINATES + 9)
 
 RECORDS = (
     make_update(1, 1, name="ada", loss_change=-0.25, time_s=1 << 31, delay=0.5)[0],
-    make_pool_update(0, 1, [peer_id(8), peer_id(9)])[0],
+    make_aggregate_update(0, 1, [peer_id(8), peer_id(9)])[0],
     *(make_update(2, seq)[0] for seq in range(1, 19)),  # enough for a comparison to split the tail into ranges
 )
 HISTORY = RECORDS[:2]
@@ -140,7 +140,7 @@ def make_messages() -> list[bytes]:
         codec.PartHashes(total_bytes=9, hashes=ids),
         codec.Submission(),
         codec.Submission(record=b"record", start_time_s=1e9),
-        codec.Receipt(state="full", due_s=0.0, max_bytes=0, pool_seq=3, other_sealers=(PEER,)),
+        codec.Receipt(state="full", due_s=0.0, max_bytes=0, aggregate_seq=3, other_aggregators=(PEER,)),
         codec.Receipt(state="queued", due_s=1.0, max_bytes=9, outcomes=(codec.Outcome(1, codec.Rejection.COPY),)),
         codec.Refusal(reason="busy", text="try again"),
         replace(sync, fingerprints={"": bytes(16)}),

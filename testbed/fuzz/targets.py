@@ -37,6 +37,7 @@ from spikemesh.lm.train import TrainConfig
 from spikemesh.models.spiking.model import ModelConfig, read_model_file
 from spikemesh.models.spiking.model.runtime_file import find_runtime_file
 from spikemesh.models.transformers import files
+from spikemesh.public.aggregator.schedule import get_round_s
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.monitor.audit import audit
 from spikemesh.swarm import codec, crdt
@@ -44,7 +45,6 @@ from spikemesh.swarm.codec import decisions, manifests, pages, ticket
 from spikemesh.swarm.codec.canonical import encode, parse
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt.history import pack_records
-from spikemesh.swarm.roles.schedule import get_round_s
 from spikemesh.ui.site import release
 from testbed.deltas import to_fixed_point
 from testbed.fuzz import seeds

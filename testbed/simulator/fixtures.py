@@ -14,7 +14,7 @@ import numpy.typing as npt
 from blake3 import blake3
 
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, compute_run_id, encode_delta, sign_proof, sign_record
-from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis, PoolEntry, Proof, Record, Update
+from spikemesh.swarm.crdt import DEFAULT_INVITE, AggregateEntry, Genesis, Proof, Record, Update
 from spikemesh.swarm.identity import Identity
 from spikemesh.utils.coordinates import TensorSpec
 from testbed.deltas import select_top_k
@@ -107,20 +107,26 @@ def make_update(
     return sign_record(body, make_identity(signer).private_key), data
 
 
-def make_entry(key: bytes, seq: int = 1, num_updates: int = 1, **fields: Any) -> PoolEntry:
-    """Return a guest's entry in a pool, with one token per update. `fields` sets other fields of `PoolEntry`."""
+def make_entry(key: bytes, seq: int = 1, num_updates: int = 1, **fields: Any) -> AggregateEntry:
+    """Return a guest's entry in an aggregate, with one token per update. `fields` sets other fields of `AggregateEntry`."""
     defaults: dict[str, Any] = {"round": seq, "num_tokens": num_updates}
-    return PoolEntry(key=key, seq=seq, num_updates=num_updates, **defaults | fields)
+    return AggregateEntry(key=key, seq=seq, num_updates=num_updates, **defaults | fields)
 
 
-def describe_pool(guests: Iterable[bytes | PoolEntry], seq: int = 1) -> dict[str, Any]:
-    """Return the fields that make an `Update` a pool. A key in `guests` stands for `make_entry(key, seq)`."""
-    entries = [guest if isinstance(guest, PoolEntry) else make_entry(guest, seq) for guest in guests]
+def describe_aggregate(guests: Iterable[bytes | AggregateEntry], seq: int = 1) -> dict[str, Any]:
+    """Return the fields that make an `Update` an aggregate. A key in `guests` stands for `make_entry(key, seq)`."""
+    entries = [guest if isinstance(guest, AggregateEntry) else make_entry(guest, seq) for guest in guests]
     entries.sort(key=lambda entry: entry.key)
-    return {"pool": tuple(entries), "num_tokens": sum(entry.num_tokens for entry in entries)}
+    return {"aggregate": tuple(entries), "num_tokens": sum(entry.num_tokens for entry in entries)}
 
 
-def make_pool_update(sealer: int, seq: int, guests: Iterable[bytes | PoolEntry], **fields: Any) -> tuple[Record, bytes]:
-    """Return a signed pool and its delta. It counts only in a public run, so pass that run's `run_id` in `fields`."""
-    defaults = {"delta": make_delta(sealer * 1000 + seq + 500_000_000), "invite": None, **describe_pool(guests, seq)}
+def make_aggregate_update(
+    sealer: int, seq: int, guests: Iterable[bytes | AggregateEntry], **fields: Any
+) -> tuple[Record, bytes]:
+    """Return a signed aggregate and its delta. It counts only in a public run, so pass that run's `run_id` in `fields`."""
+    defaults = {
+        "delta": make_delta(sealer * 1000 + seq + 500_000_000),
+        "invite": None,
+        **describe_aggregate(guests, seq),
+    }
     return make_update(sealer, seq, **defaults | fields)

@@ -1,6 +1,6 @@
 """A toy model with which a simulated sealer screens updates, and guests that train it.
 
-Give a sealer `Node(pooling=toy.pooling)`, and a node without an invite a `SimulatedGuest`. The run must be public.
+Give a sealer `Node(screening=toy.screening)`, and a node without an invite a `SimulatedGuest`. The run must be public.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -16,11 +16,11 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.errors import DataUnavailable
+from spikemesh.public.aggregator.schedule import get_round_s
+from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.swarm.codec import Selection, SignDelta, encode_signs, select_groups, sign_record
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, Update
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.pooling.model import PoolingModel
-from spikemesh.swarm.roles.schedule import get_round_s
 from spikemesh.utils.coordinates import Vector
 from testbed.simulator.fixtures import GENESIS, THETA0, encode_changes
 
@@ -39,7 +39,7 @@ class QuadraticModel:
     """A model whose loss is the mean squared distance from a fixed optimum.
 
     Attributes:
-        pooling: What a sealer needs to screen this model's updates.
+        screening: What a sealer needs to screen this model's updates.
         is_available: Set this to False to make the sealer's measurements fail, as in an outage of its data.
         num_gradients: How many gradients the sealers have computed.
     """
@@ -48,7 +48,7 @@ class QuadraticModel:
         self._optimum = theta0 + np.random.default_rng(0).choice(np.array([-1, 1], np.float32), len(theta0))
         self.is_available = True
         self.num_gradients = 0
-        self.pooling = PoolingModel(
+        self.screening = ScreeningModel(
             # The methods are looked up at each call, so that a test can replace them.
             compute_gradient=lambda theta: self.compute_gradient(theta),
             compare_losses=lambda thetas: [self._sample_losses(theta) for theta in thetas],
@@ -100,7 +100,7 @@ class SimulatedGuest:
 
     @property
     def num_used(self) -> int:
-        """The number of this guest's updates in the pools that its node has."""
+        """The number of this guest's updates in the aggregates that its node has."""
         return self.node.ledger.records.count_credit(self.node.id).num_updates
 
     async def submit(self, **fields: Any) -> Record:

@@ -1,4 +1,4 @@
-"""Strangers who try to keep the guests of a `PublicSwarm` from getting pools, or its sealers from getting updates."""
+"""Strangers who try to keep the guests of a `PublicSwarm` from getting aggregates, or its sealers from getting updates."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ DRIP_S = multipart.SLOW_PART_S - 2.0
 
 
 def misbehave(misconduct: Misconduct) -> Callable[[Node], None]:
-    """Return a hook for a node that downloads and announces pools like any other, but does not pass them on."""
+    """Return a hook for a node that downloads and announces aggregates like any other, but does not pass them on."""
 
     def prepare(node: Node) -> None:
         serve = node.handler

@@ -28,15 +28,15 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.errors import PeerUnreachable
+from spikemesh.public.aggregator.traffic import Link
+from spikemesh.public.guest.applicant import Applicant
+from spikemesh.public.limits import compute_default_round_s
 from spikemesh.run.bootstrap import Contact, fetch_weights_from_peers
 from spikemesh.swarm.codec import PART_BYTES, Selection, compute_run_id
 from spikemesh.swarm.crdt import BlobRef, Manifest
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.pooling.limits import compute_default_round_s
-from spikemesh.swarm.pooling.link import Link
-from spikemesh.swarm.roles.applicant import Applicant
 from spikemesh.swarm.sync import multipart
 from spikemesh.swarm.sync.catch_up import CatchUp
 from spikemesh.swarm.sync.downloader import Source
@@ -57,9 +57,9 @@ SERVER_LINK = Link(100, 100)
 NUM_SEALERS = 3
 ROUND_S = compute_default_round_s(NUM_PARAMETERS, NUM_SEALERS)
 MERGE_S = 20.0
-"""How long a node takes to merge a pool of `10b` or to adopt a manifest. It announces neither before that."""
+"""How long a node takes to merge an aggregate of `10b` or to adopt a manifest. It announces neither before that."""
 CLOSE_S = 240.0
-"""How long a sealer takes to screen a batch and to compute its pool."""
+"""How long a sealer takes to screen a cohort and to compute its aggregate."""
 
 LAG_POLL_S = 5.0
 
@@ -68,7 +68,12 @@ SCALED_CONSTANTS = (
     *("MAX_OVERDUE_BYTES", "MAX_DOWNLOADED_BYTES", "PATIENCE_BYTES_PER_S", "FIRST_BYTES_PER_S", "FLOOR_BYTES_PER_S"),
     *("MIN_GOOD_BYTES_PER_S", "LINGER_BYTES_PER_S", "FIRST_ALLOWANCE_BYTES", "MAX_ALLOWANCE_BYTES"),
 )
-SCALED_PACKAGES = ("spikemesh.swarm.sync", "spikemesh.swarm.roles", "spikemesh.swarm.pooling", "spikemesh.swarm.node")
+SCALED_PACKAGES = (
+    "spikemesh.swarm.sync",
+    "spikemesh.swarm.roles",
+    "spikemesh.public.screening",
+    "spikemesh.swarm.node",
+)
 
 NUM_COORDINATES = NUM_PARAMETERS // SCALE
 
@@ -158,7 +163,8 @@ class PublicSwarm:
 
     Attributes:
         guests: The honest guests that have caught up, and train.
-        lags_s: For each pool and each of these guests, the time from the pool's signing until the guest has merged it.
+        lags_s: For each aggregate and each of these guests, the time from the aggregate's signing until the guest has
+            merged it.
         num_snapshots: How often a node has downloaded the chunks.
     """
 
@@ -192,7 +198,7 @@ class PublicSwarm:
         self._tasks: list[asyncio.Task[Any]] = []
         self._stack = contextlib.ExitStack()
         self._indices = itertools.count()
-        self._pools: dict[bytes, float] = {}  # When each was signed.
+        self._aggregates: dict[bytes, float] = {}  # When each was signed.
         self._lacking: dict[bytes, list[SimulatedGuest]] = {}
 
     async def __aenter__(self) -> PublicSwarm:
@@ -224,7 +230,7 @@ class PublicSwarm:
         return self._tasks[-1]
 
     async def start_node(
-        self, *, has_weights: bool = True, needs_place: bool = False, prepare: Callable[[Node], None] | None = None
+        self, *, has_weights: bool = True, needs_slot: bool = False, prepare: Callable[[Node], None] | None = None
     ) -> Node:
         """Start a node that knows only the first sealer. It downloads the initial weights unless it `has_weights`."""
         setup = self._setup
@@ -240,10 +246,10 @@ class PublicSwarm:
         transport.is_established = handler.is_established
         await transport.start(handler)
         applicant = Applicant(transport, self.genesis, contacts)
-        if needs_place:
+        if needs_slot:
             while not await _retry(applicant.ask):
                 await asyncio.sleep(applicant.period_s)
-            self._stack.enter_context(applicant.keep_place())
+            self._stack.enter_context(applicant.keep_slot())
         if not has_weights:
             cache = multipart.MemoryPartCache(2 * self.genesis.init_bytes)
             contact = Contact(self.run_id, contacts)
@@ -254,7 +260,7 @@ class PublicSwarm:
         blobs.stand_ins = self._stand_ins if has_weights else {}
         store = MemoryStore()
         store.blobs = blobs
-        # A header does not shrink with the model, and must not cost the sealer places.
+        # A header does not shrink with the model, and must not cost the sealer slots.
         update_ratio = Selection().count_bytes(len(self.theta0)) / Selection().count_bytes(setup.num_parameters)
         node = Node(
             identity=make_identity(index),
@@ -263,7 +269,7 @@ class PublicSwarm:
             clock=VirtualClock(),
             rng=rng,
             admin_key=ADMIN_KEY if index == 0 else None,
-            pooling=self.model.pooling if index < setup.num_sealers else None,
+            screening=self.model.screening if index < setup.num_sealers else None,
             gossip=self._gossip,
             link=Link(*(mbit * update_ratio for mbit in setup.assumed_link)),
             offload=partial(offload_slowly, setup.num_parameters / NUM_PARAMETERS),
@@ -327,40 +333,40 @@ class PublicSwarm:
             self.spawn(self.guests[-1].train())
 
     async def follow_link(self) -> None:
-        """Be a guest that starts with nothing, waits for a place, and then trains."""
-        guest = SimulatedGuest(await self.start_node(has_weights=False, needs_place=True), self.model)
+        """Be a guest that starts with nothing, waits for a slot, and then trains."""
+        guest = SimulatedGuest(await self.start_node(has_weights=False, needs_slot=True), self.model)
         self.guests.append(guest)
         await guest.train()
 
     async def time_newcomer(self) -> float:
-        """Start a node with nothing, and return the seconds until it has all pools that the first sealer has."""
+        """Start a node with nothing, and return the seconds until it has all aggregates that the first sealer has."""
         start_s = asyncio.get_running_loop().time()
         node = await self.start_node(has_weights=False)
         while node.ledger.replica.digest != self.sealers[0].ledger.replica.digest:
             await asyncio.sleep(LAG_POLL_S)
         return asyncio.get_running_loop().time() - start_s
 
-    async def seal_after_next_pool(self) -> None:
-        """Have the first sealer seal at the worst moment, when no other node has its newest pool yet."""
+    async def seal_after_next_aggregate(self) -> None:
+        """Have the first sealer seal at the worst moment, when no other node has its newest aggregate yet."""
         sealer = self.sealers[0]
         known = set(sealer.ledger.records.tail)
 
-        def has_new_pool() -> bool:
+        def has_new_aggregate() -> bool:
             tail = sealer.ledger.records.tail
             return any(key not in known and record.body.signer == sealer.id for key, record in tail.items())
 
-        await sealer.admission.wait_for(has_new_pool)
+        await sealer.admission.wait_for(has_new_aggregate)
         await sealer.sealer.seal()
 
     @property
-    def num_pools(self) -> int:
-        return len(self._pools)
+    def num_aggregates(self) -> int:
+        return len(self._aggregates)
 
     @property
     def worst_lag_s(self) -> float:
-        """The longest lag so far, including that of the pools which some guest still lacks."""
+        """The longest lag so far, including that of the aggregates which some guest still lacks."""
         now_s = asyncio.get_running_loop().time()
-        return max([0.0, *self.lags_s, *(now_s - self._pools[record_id] for record_id in self._lacking)])
+        return max([0.0, *self.lags_s, *(now_s - self._aggregates[record_id] for record_id in self._lacking)])
 
     async def _watch_lags(self) -> None:
         while True:
@@ -368,12 +374,12 @@ class PublicSwarm:
             now_s = asyncio.get_running_loop().time()
             for sealer in self.sealers:
                 for record in sealer.ledger.records.iter_newest(NUM_SEALERS):
-                    if record.body.pool is not None and record.id not in self._pools:
-                        self._pools[record.id] = record.body.time_s
+                    if record.body.aggregate is not None and record.id not in self._aggregates:
+                        self._aggregates[record.id] = record.body.time_s
                         self._lacking[record.id] = list(self.guests)
             for record_id, guests in list(self._lacking.items()):
                 lacking = [guest for guest in guests if record_id not in guest.node.ledger.records]
-                self.lags_s += [now_s - self._pools[record_id]] * (len(guests) - len(lacking))
+                self.lags_s += [now_s - self._aggregates[record_id]] * (len(guests) - len(lacking))
                 self._lacking[record_id] = lacking
                 if not lacking:
                     del self._lacking[record_id]

@@ -66,7 +66,7 @@ class Swarm:
         conditions: NetworkConditions | None = None,
         gossip: GossipConfig | None = None,
         measure_traffic: bool = False,
-        accepts_pools: bool = False,
+        accepts_aggregates: bool = False,
     ) -> None:
         self.clock = VirtualClock()
         self.history = History()
@@ -77,7 +77,7 @@ class Swarm:
         self.traffic = TrafficMeter()
         self._running: dict[int, AsyncExitStack] = {}
         # The run keeps its id even if it is public, so that the signed fixtures stay valid.
-        self._genesis = msgspec.structs.replace(GENESIS, is_public=accepts_pools)
+        self._genesis = msgspec.structs.replace(GENESIS, is_public=accepts_aggregates)
         self.seed = seed
         self._measure_traffic = measure_traffic
         self._network = Network(links=self.links, rng=random.Random(f"links {seed}"), observer=self._observe)

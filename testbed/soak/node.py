@@ -1,7 +1,7 @@
 """Run `spikemesh join` with a toy model that needs no torch, and keep a journal of what it publishes.
 
 The hooks are those of `testbed.volunteers.join`. Their files are next to the node's folder, so that they survive a full
-or lost disk. Each update or pool is saved there with its delta before it is published or submitted.
+or lost disk. Each update or aggregate is saved there with its delta before it is published or submitted.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from spikemesh.diloco.outer.result import RoundResult, StepReport
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm import worker as training_side
 from spikemesh.models.model_functions import LANGUAGE_MODEL
+from spikemesh.public.screening import copies
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import pages
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, Update
 from spikemesh.swarm.ledger.ledger import Ledger
-from spikemesh.swarm.pooling import copies
 from spikemesh.swarm.roles import sealer_choice
 from spikemesh.ui.cli import main
 from spikemesh.ui.cli.commands import join
@@ -45,7 +45,7 @@ TOY = QuadraticModel(THETA0 + 10)  # Even a long soak does not reach this optimu
 MODEL = replace(
     LANGUAGE_MODEL,
     make_evaluator=lambda *_: TOY.compute_loss,
-    make_pooling_model=lambda *_: TOY.pooling,
+    make_screening_model=lambda *_: TOY.screening,
     estimate_typical_costs=None,
 )
 
@@ -58,7 +58,7 @@ NUM_FINGERPRINTS = 16
 
 
 class Attempt(msgspec.Struct):
-    """An update that a trainer has handed to its node, or a pool that a sealer has signed."""
+    """An update that a trainer has handed to its node, or an aggregate that a sealer has signed."""
 
     body: Update
     delta: bytes
@@ -93,20 +93,22 @@ def log_attempt(journal: Path, record: Record, delta: bytes) -> None:
     unfinished.rename(unfinished.with_suffix(".attempt"))
 
 
-def log_own_pools() -> None:
-    """Have this process log each pool that it signs, and mark the pool once its ledger has stored it."""
+def log_own_aggregates() -> None:
+    """Have this process log each aggregate that it signs, and mark the aggregate once its ledger has stored it."""
     insert = Ledger.insert
 
     def insert_and_log(ledger: Ledger, records: Sequence[Record], deltas: Mapping[bytes, bytes]) -> list[Record]:
         folder = RunFolder(ledger.store.folder)
         journal = get_journal_path(folder.path)
-        pools = [record for record in records if record.body.pool and record.body.signer == folder.read_node_id()]
-        for pool in pools:
-            log_attempt(journal, pool, deltas[pool.body.delta_hash])
+        aggregates = [
+            record for record in records if record.body.aggregate and record.body.signer == folder.read_node_id()
+        ]
+        for aggregate in aggregates:
+            log_attempt(journal, aggregate, deltas[aggregate.body.delta_hash])
         stored = insert(ledger, records, deltas)
-        for pool in pools:
-            if pool in stored:
-                (journal / f"{pool.id.hex()}.pool").touch()
+        for aggregate in aggregates:
+            if aggregate in stored:
+                (journal / f"{aggregate.id.hex()}.aggregate").touch()
         return stored
 
     Ledger.insert = insert_and_log
@@ -141,8 +143,8 @@ if __name__ == "__main__":
     copies.NUM_REMEMBERED = NUM_FINGERPRINTS
     join.LANGUAGE_MODEL = MODEL
     favorite = bytes.fromhex(os.environ[FAVORITE_VARIABLE])
-    sealer_choice.rank_sealers = lambda sealers, _: sorted(sealers, key=lambda key: (key != favorite, key))
-    log_own_pools()
+    sealer_choice.rank_aggregators = lambda sealers, _: sorted(sealers, key=lambda key: (key != favorite, key))
+    log_own_aggregates()
     instrument(cheap=True)
     training_side.make_worker = make_worker
     main()

@@ -81,11 +81,13 @@ def _observe(world: World) -> Observations:
     guests = [node for node in world.nodes if node.is_guest]
     seen = Observations(
         attempted={update for node in members for update in node.list_attempts()},
-        acknowledged={update for node in members for update in (*node.acknowledged(), *node.list_attempts("pool"))},
+        acknowledged={
+            update for node in members for update in (*node.acknowledged(), *node.list_attempts("aggregate"))
+        },
         submitted=[
             node.read_attempt(update).body for node in guests for update in node.list_attempts() - world.forbidden
         ],
-        pools=[record.body for record in records if record.body.pool and record.share],
+        aggregates=[record.body for record in records if record.body.aggregate and record.share],
         forbidden=world.forbidden,
         num_crashes=sum(node.num_crashes for node in world.nodes),
         counted=counted,

@@ -88,7 +88,7 @@ class SoakNode(ControlledVolunteer):
         return self.name in GUESTS
 
     def list_attempts(self, suffix: str = "attempt") -> set[bytes]:
-        """Return the ids in the journal. The suffix "pool" selects the pools that the node has stored."""
+        """Return the ids in the journal. The suffix "aggregate" selects the aggregates that the node has stored."""
         return {bytes.fromhex(path.stem) for path in get_journal_path(self.folder.path).glob(f"*.{suffix}")}
 
     def read_attempt(self, update: bytes) -> Attempt:

@@ -28,7 +28,7 @@ MAX_OVER_BUDGET_BYTES = 1_000_000
 
 @dataclass(frozen=True, kw_only=True)
 class Sample:
-    """What the witness holds at one moment. `is_active` says whether it pools, and has signed the current manifest."""
+    """What the witness holds at one moment. `is_active` says whether it aggregates, and has signed the current manifest."""
 
     time_s: float
     num_updates: int
@@ -44,11 +44,11 @@ class Observations:
     """The state at the end of a soak.
 
     Attributes:
-        attempted: The updates that members' trainers have handed to their nodes, and the sealers' pools.
+        attempted: The updates that members' trainers have handed to their nodes, and the sealers' aggregates.
         acknowledged: Those for which the node has answered that they count.
         forbidden: Those that a ban or a rollback must have removed.
         submitted: The guests' updates, without those that a ban or a rollback has ruled out.
-        pools: The pools in the model, without those of discarded branches.
+        aggregates: The aggregates in the model, without those of discarded branches.
         num_crashes: How often a process was killed or has stopped on a full disk.
         counted: The updates in the model of each node.
         digests: The digests in each node's memory and folder, and that of the sum of the logged deltas.
@@ -60,7 +60,7 @@ class Observations:
     acknowledged: Set[bytes]
     forbidden: Set[bytes]
     submitted: Sequence[Update]
-    pools: Sequence[Update]
+    aggregates: Sequence[Update]
     num_crashes: int
     counted: Mapping[str, Set[bytes]]
     digests: Mapping[str, str]
@@ -92,44 +92,48 @@ def judge(seen: Observations) -> list[Figure]:
     sources = f"in the memory and the folders of {len(seen.counted)} nodes, and from the sum of the logged deltas"
     return [
         Figure("digests", len(set(seen.digests.values())), "digests", 1, sources),
-        Figure("acknowledged", len(seen.acknowledged), "updates", None, "updates of members, and pools"),
+        Figure("acknowledged", len(seen.acknowledged), "updates", None, "updates of members, and aggregates"),
         Figure("must_count", len(required), "updates", None, "acknowledged, and neither banned nor rolled back"),
         Figure("lost", len(lost), "updates", 0, "must count, and are missing on some node"),
         Figure("wrongly_counted", len(wrong), "updates", 0, "banned, rolled back or unknown, and count on some node"),
         Figure("undecided", len(undecided), "updates", seen.num_crashes, "never acknowledged; at most one per crash"),
         Figure("alarms", len(seen.alarms), "lines", 0, "tracebacks, wrong sums and diverged peers in the nodes' logs"),
         Figure("over_budget", seen.over_budget_bytes, "bytes", MAX_OVER_BUDGET_BYTES, "blobs other than the history"),
-        *judge_credit(seen.submitted, seen.pools),
+        *judge_credit(seen.submitted, seen.aggregates),
         *judge_growth(seen.samples),
     ]
 
 
-def judge_credit(submitted: Sequence[Update], pools: Sequence[Update]) -> list[Figure]:
-    """Compare the guests' journals with the entries of the pools.
+def judge_credit(submitted: Sequence[Update], aggregates: Sequence[Update]) -> list[Figure]:
+    """Compare the guests' journals with the entries of the aggregates.
 
-    A guest that misses a receipt offers its update to the next sealer. The update then counts at both if their pools
-    cross, as docs/design/pooling.md says. It must never count at a sealer that has the other pool.
+    A guest that misses a receipt offers its update to the next sealer. The update then counts at both if their
+    aggregates cross, as docs/design/aggregation.md says. It must never count at a sealer that has the other aggregate.
     """
     made = {(update.signer, update.seq) for update in submitted}
     credited = defaultdict(list)
-    for pool in pools:
-        for entry in pool.pool:
-            credited[entry.key, entry.seq] += [pool] * entry.num_updates
+    for aggregate in aggregates:
+        for entry in aggregate.aggregate:
+            credited[entry.key, entry.seq] += [aggregate] * entry.num_updates
     used = {update for update, holders in credited.items() if holders}
     pairs = [pair for holders in credited.values() for pair in combinations(holders, 2)]
     num_twice = sum(_knows(one, other) or _knows(other, one) for one, other in pairs)
     return [
         Figure("guests.submitted", len(made), "updates", None, "not after a ban, or on a model that was rolled back"),
-        Figure("guests.used", len(used & made) / len(made), "fraction", None, "of these, in a pool that still counts"),
+        Figure(
+            "guests.used", len(used & made) / len(made), "fraction", None, "of these, in an aggregate that still counts"
+        ),
         Figure("guests.wrongly_credited", len(used - made), "updates", 0, "banned, rolled back or unknown"),
-        Figure("guests.credited_twice", num_twice, "updates", 0, "by one sealer, or by one that had the other's pool"),
+        Figure(
+            "guests.credited_twice", num_twice, "updates", 0, "by one sealer, or by one that had the other's aggregate"
+        ),
         Figure("guests.crossed", len(pairs) - num_twice, "updates", None, "credited by two sealers without contact"),
     ]
 
 
-def _knows(pool: Update, other: Update) -> bool:
-    seqs = dict(VECTOR_ENTRY.iter_unpack(pool.version_vector or b""))
-    return pool.signer == other.signer or seqs.get(other.worker[:KEY_PREFIX_BYTES], 0) >= other.seq
+def _knows(aggregate: Update, other: Update) -> bool:
+    seqs = dict(VECTOR_ENTRY.iter_unpack(aggregate.version_vector or b""))
+    return aggregate.signer == other.signer or seqs.get(other.worker[:KEY_PREFIX_BYTES], 0) >= other.seq
 
 
 def judge_growth(samples: Sequence[Sample]) -> list[Figure]:
@@ -161,6 +165,10 @@ def judge_growth(samples: Sequence[Sample]) -> list[Figure]:
         compare("open_files", files, "files", MAX_FILES_GROWTH, "fewest open files"),
         compare("threads", threads, "threads", MAX_THREADS_GROWTH, "fewest threads"),
         Figure(
-            "idle_quarters", num_idle, "quarters", 0 if is_judged else None, "of these two, without its seal or pool"
+            "idle_quarters",
+            num_idle,
+            "quarters",
+            0 if is_judged else None,
+            "of these two, without its seal or aggregate",
         ),
     ]

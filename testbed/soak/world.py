@@ -221,7 +221,7 @@ class World:
         self.wait(f"{node.name} publishes", lambda: node.num_acknowledged >= target)
 
     def wait_for_credit(self) -> None:
-        """Wait until the witness has a pool that credits each guest for an update that it has not made yet."""
+        """Wait until the witness has an aggregate that credits each guest for an update that it has not made yet."""
         counts = {node: len(node.list_attempts()) for node in self.workers.values() if node.is_guest}
 
         def has_credit(node: SoakNode) -> bool:
@@ -253,7 +253,7 @@ class World:
 
         def is_settled() -> bool:
             reports = [node.read_status(held_s) for node in (*workers, *followers)]
-            if any(report is None or report.is_about_to_average or _expects_pool(report) for report in reports):
+            if any(report is None or report.is_about_to_average or _expects_aggregate(report) for report in reports):
                 return False
             return len({report.set_digest for report in reports}) == 1
 
@@ -282,7 +282,7 @@ class World:
         node = self.workers["witness"]
         while node.pid is not None:
             status = node.statistics()
-            is_active = status.sealers[0] == status.id and status.pooling.num_recent_used > 0
+            is_active = status.sealers[0] == status.id and status.aggregator.num_recent_used > 0
             sample = take_sample(node.pid, node.folder.path, self.elapsed_s, status.num_records, is_active)
             self.samples.append(sample)
             with (self.root / "samples.jsonl").open("ab") as file:
@@ -295,10 +295,10 @@ class World:
             yield
 
 
-def _expects_pool(status: NodeStatistics) -> bool:
+def _expects_aggregate(status: NodeStatistics) -> bool:
     if status.guest is not None:
         return status.guest.num_pending > 0
-    return status.pooling is not None and status.pooling.num_queued > 0
+    return status.aggregator is not None and status.aggregator.num_queued > 0
 
 
 def _kill_and_copy(node: SoakNode) -> None:

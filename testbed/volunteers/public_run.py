@@ -11,11 +11,11 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from spikemesh.public.guest.choice import rank_aggregators
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.pause import Pause, write_pause
-from spikemesh.swarm.roles.sealer_choice import rank_sealers
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
 
 LOCAL = ("--bind", "127.0.0.1:0", "--threads", "1", "--device", "cpu", "--set=nice=0")
@@ -86,5 +86,5 @@ def start_together(swarm: LocalSwarm, sealers: list[NodeProcess], guests: list[N
 
 def find_preferred_sealer(guest: NodeProcess, sealers: list[NodeProcess]) -> NodeProcess:
     by_key = {bytes.fromhex(read_statistics(sealer).id): sealer for sealer in sealers}
-    ranked = rank_sealers(by_key, bytes.fromhex(read_statistics(guest).id))
+    ranked = rank_aggregators(by_key, bytes.fromhex(read_statistics(guest).id))
     return by_key[ranked[0]]

@@ -12,7 +12,7 @@ import spikemesh
 from spikemesh.errors import DataError, InvalidData
 from spikemesh.lm.data.listing import DataFile, Folder, Listing
 from spikemesh.lm.dataset import ReplacedDataset, read_validation_set
-from spikemesh.lm.pooling import make_pooling_model
+from spikemesh.lm.public import make_screening_model
 from spikemesh.lm.train.optimizer import InnerOptimizer
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import ACCEPTED, DATA_CACHE, RunFolder
@@ -130,7 +130,7 @@ def test_sealer_screens_with_the_new_rate_and_dataset(server: DatasetServer, tmp
     created = create(tmp_path / "founder", f"hf:{REPO}", public=True)
     set_options(created.path, LOOPBACK | ALLOWED)
     merged = read_merged_weights(created.path)
-    model = make_pooling_model(merged.genesis, RunFolder(created.path).read_config(), True)
+    model = make_screening_model(merged.genesis, RunFolder(created.path).read_config(), True)
     old_change = model.estimate_change(0.0)
     created.steer(lr=created.settings().learning_rate / 10, data=add_dataset(server, ROWS))
 

@@ -34,7 +34,7 @@ def count_credit(guest: NodeProcess) -> int:
 def is_paused(guest: NodeProcess) -> bool:
     stats = guest.statistics()
     reason = stats and stats.worker and stats.worker.pause_reason
-    return bool(reason and reason.code == Code.PAUSED_FOR_SEALER)
+    return bool(reason and reason.code == Code.PAUSED_FOR_AGGREGATOR)
 
 
 def test_guests_find_a_sealer_that_returns_with_another_address_and_relay(lab: Lab, tmp_path: Path) -> None:

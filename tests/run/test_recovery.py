@@ -250,7 +250,7 @@ def test_attached_run_continues_with_its_buffers_and_its_options(tmp_path: Path,
     np.testing.assert_equal(new_state, old_state)
 
 
-def test_member_without_training_pools_guests_updates_once_it_is_a_sealer(text: Path, tmp_path: Path) -> None:
+def test_member_without_training_aggregates_guests_updates_once_it_is_a_sealer(text: Path, tmp_path: Path) -> None:
     admin = create_tiny_run(tmp_path / "founder", text, rounds=1, public=True)
     events: list[Any] = []
     with spikemesh.join(admin, train=False):

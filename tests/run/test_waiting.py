@@ -138,7 +138,7 @@ async def test_newcomer_to_a_full_run_says_so_and_downloads_nothing(
         run_node(replace(plan, training=None), until=lambda work: work, listeners=[events.append])
     )
     await asyncio.sleep(SOON_S)
-    assert events[-1].code == Code.WAITING_FOR_PLACE
+    assert events[-1].code == Code.WAITING_FOR_SLOT
 
     answer.return_value = Receipt(state="ready", due_s=0, max_bytes=0)
     answer.reset_mock()

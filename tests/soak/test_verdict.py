@@ -11,16 +11,18 @@ from typing import Any
 import pytest
 
 from spikemesh.swarm.crdt.branches import encode_version_vector
-from testbed.simulator.fixtures import make_pool_update, make_update, peer_id
+from testbed.simulator.fixtures import make_aggregate_update, make_update, peer_id
 from testbed.soak.processes import take_sample
 from testbed.soak.verdict import Observations, Sample, judge
 
 GOOD = b"good"
 BANNED = b"banned"
 UNDECIDED = b"undecided"
-POOL = make_pool_update(1, 1, [peer_id(9)])[0].body
-CROSSING_POOL = make_pool_update(2, 1, [peer_id(9)], version_vector=b"")[0].body
-LATER_POOL = make_pool_update(3, 1, [peer_id(9)], version_vector=encode_version_vector([CROSSING_POOL]))[0].body
+AGGREGATE = make_aggregate_update(1, 1, [peer_id(9)])[0].body
+CROSSING_AGGREGATE = make_aggregate_update(2, 1, [peer_id(9)], version_vector=b"")[0].body
+LATER_AGGREGATE = make_aggregate_update(3, 1, [peer_id(9)], version_vector=encode_version_vector([CROSSING_AGGREGATE]))[
+    0
+].body
 
 
 def make_samples(
@@ -46,7 +48,7 @@ HEALTHY = Observations(
     acknowledged={GOOD, BANNED},
     forbidden={BANNED},
     submitted=[make_update(9, 1)[0].body],
-    pools=[POOL, CROSSING_POOL],
+    aggregates=[AGGREGATE, CROSSING_AGGREGATE],
     num_crashes=1,
     counted={"one": {GOOD}, "other": {GOOD}},
     digests={"one": "ab", "other": "ab", "logged deltas": "ab"},
@@ -65,8 +67,8 @@ BUGS = [
     ("alarms", {"alarms": ["one: Traceback"]}),
     ("over_budget", {"over_budget_bytes": 2_000_000}),
     ("guests.wrongly_credited", {"submitted": [make_update(9, 2)[0].body]}),
-    ("guests.credited_twice", {"pools": [POOL, POOL]}),
-    ("guests.credited_twice", {"pools": [CROSSING_POOL, LATER_POOL]}),
+    ("guests.credited_twice", {"aggregates": [AGGREGATE, AGGREGATE]}),
+    ("guests.credited_twice", {"aggregates": [CROSSING_AGGREGATE, LATER_AGGREGATE]}),
     ("growth.disk_per_update", {"samples": make_samples(disk_bytes=2000)}),
     ("growth.memory", {"samples": make_samples(leak_bytes=1500)}),
     ("growth.open_files", {"samples": make_samples(leaked_files=8)}),

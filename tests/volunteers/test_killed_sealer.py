@@ -22,7 +22,7 @@ def has_finished(stats: list[NodeStatistics]) -> bool:
 
 
 def test_guest_finishes_a_run_although_its_sealer_is_killed(tmp_path: Path) -> None:
-    """How long guests idle depends on the machine, so tests/swarm/roles/test_guest_rounds.py checks that."""
+    """How long guests idle depends on the machine, so tests/public/guest/test_rounds.py checks that."""
     budget_tokens = 10 * load_preset("tiny").train.round_tokens
     public_run.run_command("init", tmp_path / "founder", "--preset", "tiny", "--public", "--tokens", budget_tokens)
     sealers = [public_run.make_sealer(tmp_path / name) for name in ("founder", "second")]

@@ -10,14 +10,14 @@ import numpy as np
 from benchmarks.swarm.public_run_parts.attackers import Attack
 from benchmarks.swarm.support.emulation import Sealer, Swarm
 from benchmarks.swarm.support.tasks import Floats, Task
+from spikemesh.public.screening.scores import average_gradients
 from spikemesh.swarm.codec import Selection, SignDelta
 from spikemesh.swarm.codec.signs import GROUP_SIZE
-from spikemesh.swarm.pooling.screening import average_gradients
 from spikemesh.utils.coordinates import Vector
 
 FIRST_PUBLIC_SCORE = 25.0
 TARGET_REPUTATION = 9.0
-"""Each key adjusts its score on the attackers' own gradient, until the pools list it with this reputation."""
+"""Each key adjusts its score on the attackers' own gradient, until the aggregates list it with this reputation."""
 
 SENT_FRACTION = 0.85
 """A key that repeats itself sends a random part of its groups of this size, so that it does not count as a copy."""
@@ -37,7 +37,7 @@ class Dilution(Attack):
 
     def __init__(self, task: Task, swarm: Swarm, num_keys: int) -> None:
         super().__init__(task, swarm, num_keys)
-        self.model = task.make_pooling_model(task.corpus.train_text)
+        self.model = task.make_screening_model(task.corpus.train_text)
         self._average: Vector | None = None
         self._scores = [FIRST_PUBLIC_SCORE] * num_keys
 
@@ -49,7 +49,7 @@ class Dilution(Attack):
 
     def forge(self, index: int) -> Floats:
         attacker = self.attackers[index]
-        entry = attacker.sealer.aggregator.guests[attacker.key]  # Pools publish it.
+        entry = attacker.sealer.screening.guests[attacker.key]  # Aggregates publish it.
         self._scores[index] += min(TARGET_REPUTATION - entry.reputation, 3.0)
         values = scale_like(self.draw_signs(), 2 * self.trained[index])
         _raise_score(values, self._gradient, self._scores[index])
@@ -71,7 +71,7 @@ class SteadyDrift(Dilution):
 
     def forge(self, index: int) -> Floats:
         attacker = self.attackers[index]
-        entry = attacker.sealer.aggregator.guests[attacker.key]  # Pools publish it.
+        entry = attacker.sealer.screening.guests[attacker.key]  # Aggregates publish it.
         self._scores[index] += TARGET_REPUTATION - entry.reputation
         size = len(self.theta)
         is_group_sent = self.rng.random(Selection().count_groups(size)) < SENT_FRACTION

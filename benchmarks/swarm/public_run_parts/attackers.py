@@ -50,7 +50,7 @@ class Attack:
             sealer.before_closing = self._attack
 
     def prepare(self, sealer: Sealer) -> None:
-        """Do the work that all attackers of one batch share."""
+        """Do the work that all attackers of one cohort share."""
 
     def forge(self, index: int) -> Floats:
         """Return the changes [A] that the attacker with this number submits now."""
@@ -79,7 +79,7 @@ class Attack:
         attacker.sealer.submit(attacker.key, result.delta, result.num_tokens, attacker.delay)
 
     def _attack(self, sealer: Sealer) -> None:
-        for key, submitted in sealer.batch.items():
+        for key, submitted in sealer.cohort.items():
             if int.from_bytes(key) < self._num_honest:
                 self.sent[int.from_bytes(key)].append(submitted.delta[:])
         if sealer.time <= (HONEST_ROUNDS + 1) * sealer.round_steps:  # Its time is the end of the next round.
@@ -90,7 +90,7 @@ class Attack:
                 continue
             if not self.keeps_training:
                 attacker.stop_time = 0.0
-            if sealer.batch.pop(attacker.key, None):  # The forged update replaces the trained one.
+            if sealer.cohort.pop(attacker.key, None):  # The forged update replaces the trained one.
                 sealer.seqs[attacker.key] -= 1
             values = self.forge(index)
             delta = encode_signs([SignDelta.from_values(values, Selection())], len(values))
@@ -153,8 +153,8 @@ class NoisyCopies(Attack):
         return SCALE * self.get_honest(0) * self.draw_signs(0.15)
 
 
-class PoolCopies(Attack):
-    """Send the signs of the last pool, and random signs where it has no values."""
+class AggregateCopies(Attack):
+    """Send the signs of the last aggregate, and random signs where it has no values."""
 
     def forge(self, index: int) -> Floats:
         signs = self.draw_signs()
@@ -169,5 +169,5 @@ SIMPLE_ATTACKS: dict[str, type[Attack]] = {
     "junk": Junk,
     "replays": Replays,
     "noisy_copies": NoisyCopies,
-    "pool_copies": PoolCopies,
+    "aggregate_copies": AggregateCopies,
 }

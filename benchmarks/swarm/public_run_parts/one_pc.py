@@ -3,7 +3,7 @@
 The sealer has 100 Mbit/s down and 20 up, and also trains as a member. The guests' links are those of `GUEST_LINKS`.
 
 The real nodes run on a toy model, which `testbed.simulator.public_swarm` scales. To keep the simulation short, they
-compare their records 20 times less often than by default. That delays the pools, and the traffic of all gossip is
+compare their records 20 times less often than by default. That delays the aggregates, and the traffic of all gossip is
 multiplied by 20. Small messages take no time, so each node's upload is lowered by what they would use.
 """
 
@@ -20,14 +20,14 @@ from typing import NamedTuple
 
 from benchmarks.common.report import Report
 from spikemesh.errors import PeerUnreachable
+from spikemesh.lm.plan.aggregator import RELAYED_SHARE, AggregatorPlan
 from spikemesh.lm.plan.planner import Scenario, plan_run
-from spikemesh.lm.plan.sealer import RELAYED_SHARE, SealerPlan
 from spikemesh.lm.presets import load_preset
+from spikemesh.public.aggregator.traffic import HOME_LINK, Link
+from spikemesh.public.limits import estimate_delta_bytes
 from spikemesh.run.costs.usage import DAY_S
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, Receipt, Selection, Submission, encode_delta
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.pooling.limits import estimate_delta_bytes
-from spikemesh.swarm.pooling.link import HOME_LINK, Link
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.rpc import call_peer
 from testbed.deltas import select_top_k
@@ -80,7 +80,7 @@ def read_traffic(swarm: PublicSwarm, nodes: Sequence[Node]) -> list[Traffic]:
     return traffic
 
 
-def plan_one_pc(num_guests: int) -> SealerPlan:
+def plan_one_pc(num_guests: int) -> AggregatorPlan:
     plan = plan_run(PRESET, Scenario(num_workers=num_guests, mbit=10, keep_gb=4, is_public=True))
     assert plan.sealers is not None
     return plan.sealers
@@ -121,20 +121,20 @@ def count_used(swarm: PublicSwarm) -> int:
 
 
 def compute_used_share(swarm: PublicSwarm) -> float:
-    """Return the share of all updates so far that are in pools, apart from those on their way into the next."""
-    pooler = swarm.sealers[0].pooler
-    assert pooler is not None
+    """Return the share of all updates so far that are in aggregates, apart from those on their way into the next."""
+    aggregator = swarm.sealers[0].aggregator
+    assert aggregator is not None
     num_made = 0
     for guest in swarm.guests:
         outbox = guest.node.ledger.outbox
         if outbox.newest is not None:
-            is_on_its_way = outbox.unsent is not None or guest.node.id in pooler.queue.waiting
+            is_on_its_way = outbox.unsent is not None or guest.node.id in aggregator.queue.waiting
             num_made += outbox.newest.body.seq - is_on_its_way
     return count_used(swarm) / num_made
 
 
 async def measure_rounds(swarm: PublicSwarm, num_guests: int, num_rounds: int) -> float:
-    """Let rounds pass, and return the updates in their pools as a share of one per guest and round."""
+    """Let rounds pass, and return the updates in their aggregates as a share of one per guest and round."""
     before = count_used(swarm)
     await asyncio.sleep(num_rounds * ROUND_S)
     return (count_used(swarm) - before) / (num_guests * num_rounds)
@@ -155,8 +155,10 @@ async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24
         sizes = [node.ledger.outbox.newest.body.delta_bytes for node in guests if node.ledger.outbox.newest]
         sent_share = statistics.mean(sizes) / Selection().count_bytes(len(swarm.theta0))
         report.record("steady.signs", sent_share, "share", note="sent in the last updates")
-        report.record("steady.median_lag", statistics.median(swarm.lags_s), "s", note="until a guest has merged a pool")
-        report.record("steady.worst_lag", swarm.worst_lag_s, "s", note="of all pools and guests")
+        report.record(
+            "steady.median_lag", statistics.median(swarm.lags_s), "s", note="until a guest has merged an aggregate"
+        )
+        report.record("steady.worst_lag", swarm.worst_lag_s, "s", note="of all aggregates and guests")
 
         to_daily_gb = DAY_S / (num_rounds * ROUND_S) / 1e9
         pairs = list(zip(before, read_traffic(swarm, swarm.sealers + guests), strict=True))
@@ -175,14 +177,14 @@ async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24
         report.record("steady.relay_worst", max(draws) * to_daily_gb, GB_PER_DAY, note="of 100 such choices")
 
     plan = plan_one_pc(num_guests)
-    report.record("plan.places", plan.num_places_with_member, "guests", note="while a member trains")
+    report.record("plan.slots", plan.num_slots_with_member, "guests", note="while a member trains")
     note = "without gossip and the updates of members"
     report.record("plan.sealer_download", DAY_S * plan.download_bytes_per_s / 1e9, GB_PER_DAY, note=note)
     report.record("plan.sealer_upload", DAY_S * plan.upload_bytes_per_s / 1e9, GB_PER_DAY, note=note)
     report.record("plan.relay", DAY_S * plan.relay_bytes_per_s / 1e9, GB_PER_DAY, note=note)
 
 
-async def ask_for_place(swarm: PublicSwarm) -> None:
+async def ask_for_slot(swarm: PublicSwarm) -> None:
     transport = await connect(swarm)
     while True:
         await asyncio.sleep(swarm.rng.uniform(0, ROUND_S / 2))
@@ -191,11 +193,11 @@ async def ask_for_place(swarm: PublicSwarm) -> None:
 
 
 async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8) -> None:
-    """All guests arrive at once with nothing. When those with a place have settled in, a flood of keys follows."""
+    """All guests arrive at once with nothing. When those with a slot have settled in, a flood of keys follows."""
     async with PublicSwarm(ONE_PC, gossip=GOSSIP) as swarm:
         sealer = swarm.sealers[0]
-        assert sealer.pooler is not None
-        places = sealer.pooler.queue.places
+        assert sealer.aggregator is not None
+        slots = sealer.aggregator.queue.slots
         swarm.spawn(train_as_member(swarm))
         for _ in range(num_guests):
             swarm.spawn(swarm.follow_link())
@@ -207,36 +209,36 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8)
                 f"{len(swarm.guests)} guests have started, {credited[-1]} have credit, {count_used(swarm)} updates"
             )
             print(f"round {len(credited)}: {progress}", flush=True)
-        holders = set(places.holders)
-        num_planned = plan_one_pc(num_guests).num_places_with_member
-        report.record("crowd.places", len(holders), "guests", note=f"the plan has {num_planned}")
+        holders = set(slots.holders)
+        num_planned = plan_one_pc(num_guests).num_slots_with_member
+        report.record("crowd.slots", len(holders), "guests", note=f"the plan has {num_planned}")
         for name, count in (("first", 1), ("half", len(holders) / 2), ("all", len(holders))):
             rounds = next((number for number, found in enumerate(credited, 1) if found >= count), math.inf)
             report.record(f"crowd.{name}_credited", rounds * ROUND_S / 60, "min", note="after they follow the link")
 
         used_share = await measure_rounds(swarm, len(holders), num_rounds)
-        report.record("crowd.used", used_share, "share", note="of one per place and round")
+        report.record("crowd.used", used_share, "share", note="of one per slot and round")
         note = "of all updates since the arrival"
         report.record("crowd.used_overall", compute_used_share(swarm), "share", note=note)
         note = "were told in the last round that the run is full"
-        report.record("crowd.waiting", places.num_waiting, "guests", note=note)
+        report.record("crowd.waiting", slots.num_waiting, "guests", note=note)
         others = [transport for key, transport in swarm.network.transports.items() if key not in {sealer.id, *holders}]
         received_bytes = sum(transport.received_bytes.total() for transport in others)
         waiting_mbit = 8 * received_bytes / ((ARRIVAL_ROUNDS + num_rounds) * ROUND_S) / 1e6
-        report.record("crowd.waiting_traffic", waiting_mbit, "Mbit/s", note="to all guests without a place together")
+        report.record("crowd.waiting_traffic", waiting_mbit, "Mbit/s", note="to all guests without a slot together")
         num_trained = sum(
             bool(guest.node.ledger.outbox.newest) for guest in swarm.guests if guest.node.id not in holders
         )
-        report.at_most("crowd.trained_without_place", num_trained, "guests", target=0, note="have made an update")
+        report.at_most("crowd.trained_without_slot", num_trained, "guests", target=0, note="have made an update")
 
         for _ in range(NUM_FLOODING_KEYS):
-            swarm.spawn(ask_for_place(swarm))
+            swarm.spawn(ask_for_slot(swarm))
         for _ in range(4):
             swarm.spawn(hold_permit(swarm, sealer.transport.address))
         used_share = await measure_rounds(swarm, len(holders), num_rounds)
-        note = f"while {NUM_FLOODING_KEYS} further keys ask for a place, and four download without pause"
+        note = f"while {NUM_FLOODING_KEYS} further keys ask for a slot, and four download without pause"
         report.record("flood.used", used_share, "share", note=note)
-        report.at_most("flood.displaced", len(holders.difference(places.holders)), "guests", target=0, note=note)
+        report.at_most("flood.displaced", len(holders.difference(slots.holders)), "guests", target=0, note=note)
 
 
 async def play_slow_line(report: Report, num_guests: int = 50, num_rounds: int = 24) -> None:
@@ -247,7 +249,7 @@ async def play_slow_line(report: Report, num_guests: int = 50, num_rounds: int =
         pace = await measure_rounds(swarm, num_guests, num_rounds)
         report.record("slow.pace", pace, "share", note=f"of one update per guest and round, at {SLOW_LINK} Mbit/s")
         report.record("slow.used", compute_used_share(swarm), "share", note="of the updates that guests have trained")
-        report.record("slow.worst_lag", swarm.worst_lag_s, "s", note="of all pools and guests")
+        report.record("slow.worst_lag", swarm.worst_lag_s, "s", note="of all aggregates and guests")
 
 
 def measure_one_pc(report: Report) -> None:

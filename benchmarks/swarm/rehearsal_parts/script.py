@@ -102,7 +102,7 @@ class Rehearsal:
         world.wait(f"{share:.0%} of the tokens are trained", lambda: world.num_tokens >= share * self._plan.num_tokens)
 
     def _wait_for_credit(self, what: str, guests: list[Machine], num_updates: int) -> None:
-        """Wait until each of these guests has that many more updates in pools."""
+        """Wait until each of these guests has that many more updates in aggregates."""
         goals = {guest: _count_credited(guest) + num_updates for guest in guests}
         self._world.wait(what, lambda: all(_count_credited(guest) >= goal for guest, goal in goals.items()))
 
@@ -122,7 +122,7 @@ class Rehearsal:
         )
         self._upload_site()
         world.organizer.start_node("spikemesh join runs/open --link 100/20")
-        world.wait_for(world.organizer, "is a sealer", lambda stats: stats.pooling)
+        world.wait_for(world.organizer, "is a sealer", lambda stats: stats.aggregator)
 
     def _install(self) -> None:
         shutil.copytree(self._site, self._host.folder / "site", dirs_exist_ok=True)
@@ -147,7 +147,7 @@ class Rehearsal:
         world.wait_for(world.alice, "has joined", lambda stats: stats.num_peers)
         key = re.search(r"^node +(\w+)", world.alice.run("spikemesh status"), re.MULTILINE)[1]
         world.organizer.run(f"spikemesh admin sealer runs/open {key}")
-        world.wait_for(world.alice, "is a sealer", lambda stats: stats.pooling)
+        world.wait_for(world.alice, "is a sealer", lambda stats: stats.aggregator)
         self._upload_site()
 
     def _change_rate(self) -> None:
@@ -176,7 +176,7 @@ class Rehearsal:
         world.attacker.attack()
 
         def is_screened_out() -> bool:
-            screened = world.organizer.read_statistics().pooling.screened
+            screened = world.organizer.read_statistics().aggregator.screened
             return any(guest.id == key and guest.reason == "low reputation" for guest in screened)
 
         world.wait("a sealer screens the attacker out", is_screened_out)
@@ -208,7 +208,7 @@ class Rehearsal:
         self._wait_for_share(0.35)
         world.organizer.signal_node(signal.SIGSTOP)
         end_s = time.monotonic() + SLEEP_S
-        world.wait_for(world.steady, "waits for the sealer", partial(_is_paused, Code.PAUSED_FOR_SEALER))
+        world.wait_for(world.steady, "waits for the sealer", partial(_is_paused, Code.PAUSED_FOR_AGGREGATOR))
         world.wait("the sealer wakes up", lambda: time.monotonic() > end_s)
         world.lab.change_address(world.organizer.host)
         world.organizer.signal_node(signal.SIGCONT)

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.swarm.rehearsal_parts.machines import Machine
+from spikemesh.public.screening.cohort import NEGLIGIBLE_WEIGHT
 from spikemesh.run.merged_weights import read_records
-from spikemesh.swarm.pooling.batch import NEGLIGIBLE_WEIGHT
 
 
 class WorkMeter:
@@ -53,9 +53,9 @@ def count_used_tokens(run: Path) -> Counter[str]:
     records = read_records(run)
     used = Counter[str]()
     for record in records.iter_newest(len(records)):
-        if record.share == 0:  # The pool was discarded after a partition.
+        if record.share == 0:  # The aggregate was discarded after a partition.
             continue
-        for entry in record.body.pool:
+        for entry in record.body.aggregate:
             if entry.weight >= NEGLIGIBLE_WEIGHT:
                 used[entry.key.hex()] += entry.num_tokens
     return used

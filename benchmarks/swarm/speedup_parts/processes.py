@@ -1,6 +1,7 @@
 """Check the emulator: train a public run with real processes and default options, and then emulate the same run.
 
-The emulator has no network and no timers, so it takes the steps per round and the delay of the pools from the real run.
+The emulator has no network and no timers, so it takes the steps per round and the delay of the aggregates from the real
+run.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class RealRun(NamedTuple):
 
     Attributes:
         folder: The folder of one guest.
-        delay: The mean delay of the pools, in rounds.
+        delay: The mean delay of the aggregates, in rounds.
         sealer_indices: Which sealer each guest has used.
     """
 
@@ -85,13 +86,15 @@ def measure_processes(report: Report, _lab: Lab) -> None:
     report.record("real.loss", real, "bits per byte", note=note)
     report.record("emulated.loss", emulated, "bits per byte", note="from the same initial weights")
     report.at_most("difference", abs(real - emulated), "bits per byte", target=MAX_DIFFERENCE_BPB, note="")
-    report.record("real.delay", run.delay, "rounds", note="from the end of a round until the guest has merged its pool")
+    report.record(
+        "real.delay", run.delay, "rounds", note="from the end of a round until the guest has merged its aggregate"
+    )
     note = f"of {run.num_submitted} updates, including those that came after the budget was spent"
     report.record("real.used", 100 * run.num_used / run.num_submitted, "%", note=note)
 
 
 def _emulate(run: RealRun, task: Task, private_text: ConcatenatedText) -> Floats:
-    sealers = make_sealers(task, task.make_pooling_model(private_text), NUM_SEALERS)
+    sealers = make_sealers(task, task.make_screening_model(private_text), NUM_SEALERS)
     guests = []
     for index, worker in enumerate(task.make_workers(NUM_GUESTS)):
         guests.append(Volunteer(key=make_key(index), worker=worker, sealer=sealers[run.sealer_indices[index]]))

@@ -82,7 +82,7 @@ class SwarmRun:
 
     Attributes:
         sealers: The number of sealers. If it is 0, the workers are members.
-        delay: The time from the end of a round until all nodes have merged its update or pool, in rounds.
+        delay: The time from the end of a round until all nodes have merged its update or aggregate, in rounds.
         overrides: Further differences from the preset.
         label: Tells runs apart that have the same number and kind of workers.
     """
@@ -160,7 +160,7 @@ class Lab:
 
 def make_swarm(run: SwarmRun, task: Task, private_text: ConcatenatedText) -> Swarm:
     inner_steps = task.train_config.inner_steps
-    sealers = emulation.make_sealers(task, task.make_pooling_model(private_text), run.sealers)
+    sealers = emulation.make_sealers(task, task.make_screening_model(private_text), run.sealers)
     workers = task.make_workers(run.workers)
     if sealers:
         volunteers = [

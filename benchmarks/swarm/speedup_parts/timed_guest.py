@@ -1,4 +1,4 @@
-"""Run the `spikemesh` command, and append to a file how late the guest's pools were in each round.
+"""Run the `spikemesh` command, and append to a file how late the guest's aggregates were in each round.
 
 python -P timed_guest.py FILE join ...
 """
@@ -6,7 +6,7 @@ python -P timed_guest.py FILE join ...
 import sys
 from pathlib import Path
 
-from spikemesh.diloco.rounds.guest import DelayMeter
+from spikemesh.public.guest.rounds import DelayMeter
 from spikemesh.ui import cli
 
 if __name__ == "__main__":

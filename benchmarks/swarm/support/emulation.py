@@ -1,6 +1,6 @@
 """Emulate a swarm of members or guests in one process, on a virtual clock.
 
-The emulation calls the product's trainer, outer optimizer, codecs and `Aggregator`, and its estimates of the progress
+The emulation calls the product's trainer, outer optimizer, codecs and `Screening`, and its estimates of the progress
 and of the number of workers. It replaces only the network and the timers. Nothing is signed, and updates are summed in
 floating point, which is accurate enough for comparing losses. A step of a worker with the speed 1 takes the time 1.
 
@@ -20,16 +20,16 @@ import numpy as np
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.diloco.rounds.guest import DelayMeter
 from spikemesh.diloco.rounds.participation import Activity, estimate_participation
 from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.lm.train import TrainConfig, Trainer
+from spikemesh.public.guest.choice import AggregatorChoice
+from spikemesh.public.guest.rounds import DelayMeter
+from spikemesh.public.screening.cohort import Submitted
+from spikemesh.public.screening.model import ScreeningModel
+from spikemesh.public.screening.screening import ClosedCohort, Screening
 from spikemesh.swarm.codec import WEIGHT_ONE, Rejection, open_delta, read_signs
 from spikemesh.swarm.crdt import Update
-from spikemesh.swarm.pooling.aggregator import Aggregator, ClosedBatch
-from spikemesh.swarm.pooling.batch import Submitted
-from spikemesh.swarm.pooling.model import PoolingModel
-from spikemesh.swarm.roles.sealer_choice import SealerChoice
 from spikemesh.utils.files.scratch import Blob
 
 FIXED_POINT_EXPONENT = -26
@@ -46,7 +46,7 @@ EPSILON = 1e-9
 
 
 class Published(NamedTuple):
-    """A member's update or a pool.
+    """A member's update or an aggregate.
 
     Attributes:
         time: When it was published.
@@ -105,22 +105,22 @@ class Outcome(NamedTuple):
 
 @dataclass(kw_only=True, eq=False)
 class Sealer(_Node):
-    """Pools the updates of its guests once per round.
+    """Aggregates the updates of its guests once per round.
 
     Attributes:
         theta: Its merged weights [A].
         round_steps: The length of a round.
         time: When its guests' current round ends.
-        before_closing: If given, is called before each batch closes, and may add to it.
+        before_closing: If given, is called before each cohort closes, and may add to it.
         paid_keys: If given, the budget counts all work of these keys, used or not, and no other work.
         seqs: The number of updates of each key. The sealers of a swarm share it.
     """
 
-    aggregator: Aggregator
+    screening: Screening
     theta: Floats
     round_steps: float
     time: float
-    batch: dict[bytes, Submitted] = field(default_factory=dict)
+    cohort: dict[bytes, Submitted] = field(default_factory=dict)
     outcomes: list[Outcome] = field(default_factory=list)
     before_closing: Callable[[Sealer], None] | None = None
     paid_keys: Set[bytes] | None = None
@@ -128,52 +128,52 @@ class Sealer(_Node):
     _unpaid_tokens: int = 0
 
     def submit(self, key: bytes, delta: Blob, num_tokens: int, delay: float = 0.0) -> None:
-        """Add an update of the guest `key` to the open batch."""
+        """Add an update of the guest `key` to the open cohort."""
         self.seqs[key] += 1
         update = _make_update(key, self.seqs[key], weight=WEIGHT_ONE, num_tokens=num_tokens, delay=delay)
-        self.batch[key] = Submitted(update, read_signs(delta, num_coordinates=len(self.theta)), num_tokens)
+        self.cohort[key] = Submitted(update, read_signs(delta, num_coordinates=len(self.theta)), num_tokens)
 
     def end_round(self, num_sealers: int, budget_tokens: int) -> Published | None:
-        """Close the batch, and return its pool if it has one."""
+        """Close the cohort, and return its aggregate if it has one."""
         time = self.time
         self.time += self.round_steps
         for published in self._take_arrivals(time):
             published.add_to(self.theta)
-            self.aggregator.observe(published.update, is_own=published.update.signer == self.key)
+            self.screening.observe(published.update, is_own=published.update.signer == self.key)
         if self.before_closing is not None:
             self.before_closing(self)
-        batch = list(self.batch.values())
-        self.batch.clear()
-        if not batch:
-            self.aggregator.skip_round()
+        cohort = list(self.cohort.values())
+        self.cohort.clear()
+        if not cohort:
+            self.screening.skip_round()
             return None
 
         max_tokens: float = budget_tokens - self.num_tokens
         if self.paid_keys is not None and max_tokens > 0:
             max_tokens = math.inf
-        closed = self.aggregator.close_batch(
-            batch,
+        closed = self.screening.close_cohort(
+            cohort,
             self.theta,
             num_sealers=num_sealers,
             now_s=ROUND_S * time / self.round_steps,
             progress=self.num_tokens / budget_tokens,
             max_tokens=max_tokens,
         )
-        self._add_outcomes(batch, closed)
+        self._add_outcomes(cohort, closed)
 
         if self.paid_keys is None:
             self._unpaid_tokens += sum(entry.num_tokens for entry in closed.entries)
         else:
-            self._unpaid_tokens += sum(each.num_tokens for each in batch if each.update.signer in self.paid_keys)
+            self._unpaid_tokens += sum(each.num_tokens for each in cohort if each.update.signer in self.paid_keys)
         if not closed.entries:
             return None
-        update = _make_update(self.key, 1, weight=WEIGHT_ONE, pool=closed.entries, num_tokens=self._unpaid_tokens)
+        update = _make_update(self.key, 1, weight=WEIGHT_ONE, aggregate=closed.entries, num_tokens=self._unpaid_tokens)
         self._unpaid_tokens = 0
         return Published.decode(time, update, closed.delta, len(self.theta))
 
-    def _add_outcomes(self, batch: Sequence[Submitted], closed: ClosedBatch) -> None:
+    def _add_outcomes(self, cohort: Sequence[Submitted], closed: ClosedCohort) -> None:
         entries = {entry.key: entry for entry in closed.entries}
-        for submitted, rejection in zip(batch, closed.rejections, strict=True):
+        for submitted, rejection in zip(cohort, closed.rejections, strict=True):
             key = submitted.update.signer
             if rejection is not None:
                 self.outcomes.append(Outcome(key, submitted.num_tokens, rejection))
@@ -202,7 +202,7 @@ class Volunteer(_Node):
     on_update: Callable[[Volunteer, RoundResult], None] | None = None
     delay: float = 0.0
     _delay_meter: DelayMeter = field(default_factory=DelayMeter)
-    _choice: SealerChoice | None = None
+    _choice: AggregatorChoice | None = None
     _num_updates: int = 0
     _activity: Counter[bytes] = field(default_factory=Counter)
     _round_starts: tuple[Activity, Activity] = ({}, {})
@@ -233,7 +233,7 @@ class Volunteer(_Node):
         """A guest's round is over if a further step would end after its sealer's round."""
         if self.sealer is None:
             return self.worker.learner.is_round_over
-        return self.key not in self.sealer.batch and self.time + self.step_duration > self.sealer.time + EPSILON
+        return self.key not in self.sealer.cohort and self.time + self.step_duration > self.sealer.time + EPSILON
 
     def end_round(self, num_peers: int) -> tuple[RoundResult, int]:
         """Return the round's update, and this volunteer's estimate of the number of workers."""
@@ -254,7 +254,7 @@ class Volunteer(_Node):
         assert sealer is not None
         by_key = {each.key: each for each in sealers}
         if self._choice is None:
-            self._choice = SealerChoice(self.key)
+            self._choice = AggregatorChoice(self.key)
             for key in sorted(by_key.keys() - {sealer.key}):  # The benchmark has chosen the first sealer.
                 self._choice.leave(key)
         rejection = outcome.fate if isinstance(outcome.fate, Rejection) else None
@@ -279,20 +279,18 @@ def make_members(workers: Sequence[Trainer], inner_steps: int) -> list[Volunteer
     return members
 
 
-def make_sealers(task: Task, model: PoolingModel, count: int) -> list[Sealer]:
+def make_sealers(task: Task, model: ScreeningModel, count: int) -> list[Sealer]:
     """Create sealers whose rounds take `inner_steps`. Real sealers do not coordinate, so they end at other times."""
     round_steps = task.train_config.inner_steps
     sealers = []
     seqs = Counter[bytes]()
     for index in range(count):
         rng = np.random.default_rng(index)
-        aggregator = Aggregator(model, tensors=task.family.tensors, fixed_point_exponent=FIXED_POINT_EXPONENT, rng=rng)
+        screening = Screening(model, tensors=task.family.tensors, fixed_point_exponent=FIXED_POINT_EXPONENT, rng=rng)
         first_end = round_steps - round_steps * index // count
         key = b"sealer %d" % index
         sealers.append(
-            Sealer(
-                key=key, aggregator=aggregator, theta=task.theta0, round_steps=round_steps, time=first_end, seqs=seqs
-            )
+            Sealer(key=key, screening=screening, theta=task.theta0, round_steps=round_steps, time=first_end, seqs=seqs)
         )
     return sealers
 
@@ -313,7 +311,7 @@ class Swarm:
 
     Args:
         theta0: The initial weights [A].
-        latency: The time from the end of a round until all other nodes have merged its update or its pool.
+        latency: The time from the end of a round until all other nodes have merged its update or its aggregate.
 
     Attributes:
         theta: The sum [A] of the initial weights and of all published updates.
@@ -353,7 +351,7 @@ class Swarm:
 
         while estimates:
             volunteer = min(estimates, key=lambda volunteer: volunteer.time + volunteer.step_duration)
-            self._close_batches(volunteer.time + volunteer.step_duration, config.budget_tokens)
+            self._close_cohorts(volunteer.time + volunteer.step_duration, config.budget_tokens)
             volunteer.receive()
             if volunteer.num_tokens >= config.budget_tokens or volunteer.time >= volunteer.stop_time:
                 del estimates[volunteer]
@@ -369,15 +367,15 @@ class Swarm:
                 result, estimate.num_workers = volunteer.end_round(num_peers=len(members) - 1)
                 self._hand_over(volunteer, result)
 
-    def _close_batches(self, before: float, budget_tokens: int) -> None:
+    def _close_cohorts(self, before: float, budget_tokens: int) -> None:
         """End the sealers' rounds that are over before the time `before`."""
         while self.sealers:
             sealer = min(self.sealers, key=lambda sealer: sealer.time)
             if sealer.time >= before - EPSILON:
                 return
             num_earlier = len(sealer.outcomes)
-            if pool := sealer.end_round(len(self.sealers), budget_tokens):
-                self._publish(pool)
+            if aggregate := sealer.end_round(len(self.sealers), budget_tokens):
+                self._publish(aggregate)
             # A volunteer with `on_update` is an attacker, which does not give up.
             honest = {guest.key: guest for guest in self.volunteers if guest.on_update is None}
             for outcome in sealer.outcomes[num_earlier:]:

@@ -16,14 +16,14 @@ from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import Text, TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.family import Family
-from spikemesh.lm.pooling import build_pooling_model
 from spikemesh.lm.presets import Preset
+from spikemesh.lm.public import build_screening_model
 from spikemesh.lm.tokenizer import TextTokenizer, Tokens
 from spikemesh.lm.train import DevicePlan, TrainConfig, Trainer, evaluate_loss, held_out_loss
 from spikemesh.lm.train.evaluation import EVAL_BYTES, load_on_cpu
 from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import initialize
-from spikemesh.swarm.pooling.model import PoolingModel
+from spikemesh.public.screening.model import ScreeningModel
 
 Floats = npt.NDArray[np.float32]
 
@@ -82,10 +82,10 @@ class Task:
         seed = 1000 * self.seed + index
         return Trainer(self.family, self.train_config, self.outer_config, self.theta0, text, seed=seed, plan=plan)
 
-    def make_pooling_model(self, text: Text) -> PoolingModel:
+    def make_screening_model(self, text: Text) -> ScreeningModel:
         """Return the functions with which sealers screen updates on `text`."""
         preset = Preset(self.family, self.train_config, self.outer_config)
-        return build_pooling_model(preset, PrivateText(text, self.family.tokenizer, self.seed).draw_sequences)
+        return build_screening_model(preset, PrivateText(text, self.family.tokenizer, self.seed).draw_sequences)
 
     def compute_loss(self, theta: Floats) -> float:
         """Return the held-out loss of the parameters `theta` [A], in nats per byte."""

@@ -1,7 +1,8 @@
 """Open the text on which a node measures updates, and build the admin's evaluator.
 
-A sealer screens its guests' updates on this text (see `pooling`), and the admin's commands measure on it what updates
-have done to the model. It never includes the run's validation set, because an update can be fitted to a known text.
+A sealer screens its guests' updates on this text (see `aggregation`), and the admin's commands measure on it what
+updates have done to the model. It never includes the run's validation set, because an update can be fitted to a known
+text.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from spikemesh.lm.data.random_text import RandomText
 
 MAX_ATTEMPTS = 6
-"""A download is given up within seconds, because a starting node or a batch of guests' updates waits for it."""
+"""A download is given up within seconds, because a starting node or a cohort of guests' updates waits for it."""
 
 SEQUENCE_BYTES = 512
 MIN_SAMPLE_BYTES = 2048

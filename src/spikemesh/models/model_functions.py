@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from spikemesh.errors import MissingPackage, ModelMismatch
 from spikemesh.lm.evaluator import check_eval_data, make_evaluator
-from spikemesh.lm.pooling import make_pooling_model
 from spikemesh.lm.presets import read_preset
+from spikemesh.lm.public import make_screening_model
 from spikemesh.lm.reference import check_reference
 from spikemesh.lm.registry import has_family
 from spikemesh.lm.sampling import ModuleSampler
@@ -104,7 +104,7 @@ LANGUAGE_MODEL = ModelFunctions(
     check_eval_data=check_eval_data,
     make_evaluator=make_evaluator,
     make_scorer=make_scorer,
-    make_pooling_model=make_pooling_model,
+    make_screening_model=make_screening_model,
     describe_new_dataset=_describe_new_dataset,
     estimate_typical_costs=_estimate_typical_costs,
     sample=sample_model,

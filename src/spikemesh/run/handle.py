@@ -334,7 +334,7 @@ class Run:
         return commands.invite(self._folder, self._model, name).ticket or ""
 
     def add_sealer(self, key: str, *, dry_run: bool = False) -> Outcome:
-        """Let a node seal updates and pool those of guests, so that the run continues while the admin is offline.
+        """Let a node seal updates and aggregate those of guests, so that the run continues while the admin is offline.
 
         Args:
             key: The node's key, which is `Run.statistics().id` on its machine. The first few hex digits suffice for a
@@ -382,8 +382,8 @@ class Run:
         Args:
             key: The first few hex digits of a key from `members`.
             invite: The name of an invite. All keys that have used it lose their membership.
-            retract: Also remove the earlier updates of the banned keys. That includes each whole pool that they have
-                signed or contributed to, and `Outcome.removed_guests` says whose work is in those.
+            retract: Also remove the earlier updates of the banned keys. That includes each whole aggregate that they
+                have signed or contributed to, and `Outcome.removed_guests` says whose work is in those.
             force: Continue although this node lacks the result of a command that was given on another machine.
             dry_run: Only return what would happen.
         """

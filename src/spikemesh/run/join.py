@@ -245,7 +245,7 @@ async def _run_with_ticket(
             elif plan.training is None:  # The option is saved, so the user may have passed it long ago.
                 text = f"this node does not train, but it {duties} updates"
                 hint = "To train, start it with --train."
-                if session.node.role == "sealer" and session.node.pooler is not None:
+                if session.node.role == "sealer" and session.node.aggregator is not None:
                     hint = "To train on this machine too, join like any guest in a second terminal."
                 session.node.events.emit(Notice.info(Code.TRAINING_DISABLED, text, hint=hint))
             needs_new_key = asyncio.Event()

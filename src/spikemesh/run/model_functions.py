@@ -11,12 +11,12 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.notices import Notice
+from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.usage import Costs
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.swarm.crdt import Genesis, Roster, Settings
-from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles.scorer import Score
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit
 
@@ -47,7 +47,7 @@ class ModelFunctions:
         select_card: Takes the node's option `device`, before any of the model's code runs.
         check_eval_data: Takes a dataset's path and text column, and raises `DataError` if it has no usable text.
         make_evaluator: Returns the evaluator with which the admin's commands measure updates on a node.
-        make_pooling_model: Returns the functions with which a node with these options would screen the updates of
+        make_screening_model: Returns the functions with which a node with these options would screen the updates of
             guests (workers without an invite). If the third argument says that it is a sealer already, this raises a
             `SpikemeshError` unless they can work.
         make_scorer: Returns the function with which the sealer in this folder measures the validation curve.
@@ -63,7 +63,7 @@ class ModelFunctions:
     select_card: Callable[[str], None] = lambda _: None
     check_eval_data: Callable[[str | Path, str], None] | None = None
     make_evaluator: Callable[[Genesis, NodeConfig, Settings], Evaluator] | None = None
-    make_pooling_model: Callable[[Genesis, NodeConfig, bool, Settings], PoolingModel] | None = None
+    make_screening_model: Callable[[Genesis, NodeConfig, bool, Settings], ScreeningModel] | None = None
     make_scorer: Callable[[Genesis, RunFolder], Score] | None = None
     describe_new_dataset: Callable[[Genesis, NodeConfig, DatasetRequest], tuple[bytes, list[Notice]]] | None = None
     estimate_typical_costs: Callable[[Roster], Costs] | None = None

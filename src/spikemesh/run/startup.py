@@ -24,9 +24,11 @@ from typing import TYPE_CHECKING
 
 from spikemesh.errors import InvalidData, MissingPackage, ModelMismatch, PeerUnreachable
 from spikemesh.notices import Code, Notice
+from spikemesh.public.guest.applicant import Applicant
+from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights, load_or_fetch_roster
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.costs.capacity import check_pooling
+from spikemesh.run.costs.capacity import check_aggregation
 from spikemesh.run.damage import restore_files, save_backups
 from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
 from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
@@ -45,8 +47,6 @@ from spikemesh.swarm.events import EventBus, Listener, describe_damaged_file
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.pooling.model import PoolingModel
-from spikemesh.swarm.roles.applicant import Applicant
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
@@ -113,8 +113,8 @@ async def open_node(
         save_config: Saves `config` in the folder, once the node is listening and has accepted the run.
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
         accept_run: Called in a thread before any weights are downloaded. It can refuse the run by raising.
-        is_serving: Whether a sealer pools its guests' updates and measures the validation curve. A node that runs for
-            one command does neither.
+        is_serving: Whether a sealer aggregates its guests' updates and measures the validation curve. A node that runs
+            for one command does neither.
         deadline_s: The value of `Clock.boottime_s()` at which the node stops.
     """
     origin = None if contact is None else contact.origin
@@ -158,23 +158,23 @@ async def open_node(
             applicant = Applicant(transport, genesis, holders.dialable_peers)
             is_new_guest = origin is not None and folder.read_node_id() is None and folder.read_invite() is None
             if is_new_guest and config.train and genesis.init_bytes > SMALL_MODEL_BYTES:
-                await waiter.wait_for_place(applicant)
-                stack.enter_context(applicant.keep_place())
+                await waiter.wait_for_slot(applicant)
+                stack.enter_context(applicant.keep_slot())
             initial_weights = await load_or_fetch_initial_weights(
                 store, transport, buckets, genesis, holders, events, waiter.retry
             )
             theta0 = initial_weights[INITIAL_WEIGHTS_KEY]
             ledger = await asyncio.to_thread(load_ledger, store, genesis, theta0, config)
             admin_key = load_admin_key(genesis)
-            pooling = None
+            screening = None
             if is_serving and genesis.is_public:
                 is_sealer = identity.id in ledger.roster.sealers
-                pooling = await asyncio.to_thread(
-                    _make_pooling_model, model, ledger.roster, config, is_sealer=is_sealer
+                screening = await asyncio.to_thread(
+                    _make_screening_model, model, ledger.roster, config, is_sealer=is_sealer
                 )
-                if is_sealer and pooling is None:
-                    events.emit(_describe_missing_pooling())
-                elif is_sealer and (warning := check_pooling(folder.path, genesis, config=config)) is not None:
+                if is_sealer and screening is None:
+                    events.emit(_describe_missing_aggregation())
+                elif is_sealer and (warning := check_aggregation(folder.path, genesis, config=config)) is not None:
                     events.emit(warning)
             make_scorer = model.make_scorer if is_serving else None
             node = Node(
@@ -185,7 +185,7 @@ async def open_node(
                 rng=random.Random(identity.id),
                 invite=folder.read_invite(),
                 admin_key=admin_key,
-                pooling=pooling,
+                screening=screening,
                 link=config.choose_link(has_relays=bool(relays.urls)),
                 score=None if make_scorer is None else make_scorer(genesis, folder),
                 name=config.name,
@@ -339,21 +339,21 @@ def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConf
         return Ledger(store, genesis, compute_run_id(genesis), theta0, round(config.keep_gb * 1e9))
 
 
-def _make_pooling_model(
+def _make_screening_model(
     model: ModelFunctions, roster: Roster, config: NodeConfig, *, is_sealer: bool
-) -> PoolingModel | None:
+) -> ScreeningModel | None:
     """Return how the node screens the updates of guests (uninvited workers), or None if it has no code for that."""
-    if model.make_pooling_model is None:
+    if model.make_screening_model is None:
         return None
     try:
-        return model.make_pooling_model(roster.genesis, config, is_sealer, roster.settings)
+        return model.make_screening_model(roster.genesis, config, is_sealer, roster.settings)
     except (InvalidData, ModelMismatch, MissingPackage):  # A node can follow a run whose model it cannot build.
         if is_sealer:
             raise
         return None
 
 
-def _describe_missing_pooling() -> Notice:
+def _describe_missing_aggregation() -> Notice:
     text = "this sealer cannot compute the model's loss, so it does not take the updates of this public run's guests"
     hint = "Install the version of spikemesh that the run was created with."
     return Notice.warning(Code.SEALER_LACKS_LOSS, text, hint=hint)

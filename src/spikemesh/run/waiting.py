@@ -15,13 +15,13 @@ from typing import TypeVar
 
 from spikemesh.errors import OtherProtocol, PeerUnreachable, TicketError, TransportError, join_sentences
 from spikemesh.notices import Code, Notice
+from spikemesh.public.guest.applicant import Applicant
 from spikemesh.run.folder import Origin
 from spikemesh.run.target import fetch_ticket
 from spikemesh.swarm.clock import Clock
 from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.roles.applicant import Applicant
 from spikemesh.utils.system.proxy import advise_on_peers
 from spikemesh.utils.units import format_duration
 
@@ -84,15 +84,15 @@ class Waiter:
             delay_s = min(2 * delay_s, MAX_RETRY_S)
             await self._read_page()
 
-    async def wait_for_place(self, applicant: Applicant) -> None:
+    async def wait_for_slot(self, applicant: Applicant) -> None:
         """Wait while the run is full, or raise `TicketChanged` or `TimeLimit`."""
         next_reminder_s = -math.inf
         while not await self.retry(applicant.ask):
             if self._clock.boottime_s() >= next_reminder_s:
                 next_reminder_s = self._clock.boottime_s() + REMINDER_PERIOD_S
-                text = "the run is full, so this node waits for a place. It neither trains nor downloads the model"
-                hint = "Leave this running, and it starts by itself. Free places are drawn by lot in each round."
-                self._events.emit(Notice.warning(Code.WAITING_FOR_PLACE, text, hint=hint))
+                text = "the run is full, so this node waits for a slot. It neither trains nor downloads the model"
+                hint = "Leave this running, and it starts by itself. Free slots are drawn by lot in each round."
+                self._events.emit(Notice.warning(Code.WAITING_FOR_SLOT, text, hint=hint))
             self._check_deadline()
             await self._clock.sleep(applicant.period_s)
 

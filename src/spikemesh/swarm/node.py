@@ -9,7 +9,7 @@ these parts:
 - `CatchUp` adopts newer manifests.
 - `Repair` replaces damaged files.
 - `Service` answers requests from peers.
-- On a sealer, `Sealer` signs manifests, `Scorer` measures the validation curve, and `Pooler` adds up the updates
+- On a sealer, `Sealer` signs manifests, `Scorer` measures the validation curve, and `Aggregator` adds up the updates
   of *guests*, who have no invite.
 - On a guest, `Submitter` learns from a sealer when its updates are due, and delivers them.
 - With the admin key, `Admin` signs decisions.
@@ -28,21 +28,21 @@ from functools import partial
 
 from spikemesh import __version__
 from spikemesh.notices import Code, Notice
+from spikemesh.public.aggregator.aggregator import Aggregator
+from spikemesh.public.aggregator.traffic import FAST_LINK, Link
+from spikemesh.public.guest.guest import Submitter
+from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.swarm.clock import Clock, Offload, give_up_after, run_in_thread
 from spikemesh.swarm.codec import Hello, is_valid_proof, sign_proof
 from spikemesh.swarm.crdt import Proof, Record, RecordSet
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
-from spikemesh.swarm.pooling.link import FAST_LINK, Link
-from spikemesh.swarm.pooling.model import PoolingModel
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.roles.admin import Admin
 from spikemesh.swarm.roles.late_reset import reseal_on_reset
-from spikemesh.swarm.roles.pooler import Pooler
 from spikemesh.swarm.roles.scorer import Score, Scorer
 from spikemesh.swarm.roles.sealer import Sealer
-from spikemesh.swarm.roles.submitter import Submitter
 from spikemesh.swarm.sync.admission import Admission
 from spikemesh.swarm.sync.backend import NodeContext, SyncBackend
 from spikemesh.swarm.sync.bucket.backend import BucketBackend
@@ -74,7 +74,7 @@ It is short, so that a stalling non-member cannot delay an admin who has started
 """
 
 HAND_OVER_TIMEOUT_S = 15.0
-"""How long a stopping guest or sealer waits for others to download its last update or pool."""
+"""How long a stopping guest or sealer waits for others to download its last update or aggregate."""
 
 GONE_FAILURES = 4
 """A finished peer has left after this many failed requests in a row. Fewer may have been sent before it restarted."""
@@ -92,7 +92,7 @@ class Node:
     Args:
         invite: The key pair of the invite that makes this node a member.
         admin_key: The run's admin key, if this machine has it.
-        pooling: Lets a sealer screen and pool its guests' updates in a public run.
+        screening: Lets a sealer screen and aggregate its guests' updates in a public run.
         link: The speeds of its connection, which limit the number of its guests.
         score: Lets a sealer add points to the validation curve.
         name: The display name that peers see.
@@ -110,7 +110,7 @@ class Node:
         rng: random.Random,
         invite: Identity | None = None,
         admin_key: Identity | None = None,
-        pooling: PoolingModel | None = None,
+        screening: ScreeningModel | None = None,
         link: Link = FAST_LINK,
         score: Score | None = None,
         name: str = "",
@@ -154,8 +154,10 @@ class Node:
         self.repair = Repair(self.context, self.peers)
         self.sealer = Sealer(self.context)
         self.scorer = None if score is None else Scorer(self.context, self.sealer, score)
-        self.pooler = Pooler(self.context, pooling, link) if pooling is not None and ledger.genesis.is_public else None
-        self.context.pooler = self.pooler
+        self.aggregator = (
+            Aggregator(self.context, screening, link) if screening is not None and ledger.genesis.is_public else None
+        )
+        self.context.aggregator = self.aggregator
         self.catch_up.reseal = partial(reseal_on_reset, self.context)
         self.admin = None if admin_key is None else Admin(self.context, admin_key)
         self.gossip = GossipBackend(
@@ -206,7 +208,7 @@ class Node:
         return self.ledger.roster.is_member(key, proof) or self.ledger.records.is_member(key)
 
     def _is_established(self, key: bytes) -> bool:
-        """Return whether the newest pool that lists a guest calls it established, and the guest is not banned."""
+        """Return whether the newest aggregate that lists a guest calls it established, and the guest is not banned."""
         entry = self.ledger.records.guests.get(key)
         return entry is not None and entry.is_established and key not in self.ledger.roster.banned
 
@@ -216,7 +218,7 @@ class Node:
     async def run(self) -> None:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
         async with asyncio.TaskGroup() as group:
-            roles = (self.sealer, self.scorer, self.pooler, self.submitter)
+            roles = (self.sealer, self.scorer, self.aggregator, self.submitter)
             for part in (*self.backends, self.catch_up, self.repair, *roles):
                 if part is not None:
                     group.create_task(part.run())
@@ -236,12 +238,12 @@ class Node:
         return bool(await self.admission.insert([record], {record.body.delta_hash: delta}))
 
     async def hand_over(self) -> None:
-        """Before a clean stop, let a guest deliver its last update and a sealer publish its batch, in limited time.
+        """Before a clean stop, let a guest deliver its last update and a sealer publish its cohort, in limited time.
 
         Call this after `run` was canceled, while the transport still answers requests.
         """
         await self.submitter.flush(HAND_OVER_TIMEOUT_S)
-        if self.pooler is not None and await self.pooler.close_batch():
+        if self.aggregator is not None and await self.aggregator.close_cohort():
             async with give_up_after(HAND_OVER_TIMEOUT_S):
                 await self.wait_until_fetched()
 

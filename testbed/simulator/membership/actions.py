@@ -18,7 +18,7 @@ from spikemesh.swarm.crdt.moderation import (
     Rollback,
 )
 from spikemesh.swarm.identity import Identity
-from testbed.simulator.fixtures import ADMIN_KEY, INVITE, describe_pool, peer_id
+from testbed.simulator.fixtures import ADMIN_KEY, INVITE, describe_aggregate, peer_id
 from testbed.simulator.membership.oracle import View
 from testbed.simulator.membership.rogue import Rogue
 from testbed.simulator.membership.world import World
@@ -101,14 +101,14 @@ class Actions:
                 return
             await self._world.publish(index)
 
-    async def _pool(self) -> None:
-        """Let all sealers publish pools. Each has some of the guests, and takes no notice of their bans."""
+    async def _aggregate(self) -> None:
+        """Let all sealers publish aggregates. Each has some of the guests, and takes no notice of their bans."""
         for index in self._list_sealers():
             for _ in range(self._rng.randint(1, 3)):
                 if not self._swarm.node(index).ledger.is_full:
-                    self._events["pool"] += 1
+                    self._events["aggregate"] += 1
                     guests = self._rng.sample(GUESTS, self._rng.randint(1, len(GUESTS)))
-                    await self._world.publish(index, invite=None, **describe_pool(map(peer_id, guests)))
+                    await self._world.publish(index, invite=None, **describe_aggregate(map(peer_id, guests)))
 
     async def _race(self) -> None:
         """Let all sealers seal at once, each with an update that the others have not seen."""

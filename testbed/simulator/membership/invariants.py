@@ -17,7 +17,7 @@ from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import MAX_SAMPLED
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
-from testbed.simulator.fixtures import ADMIN_KEY, describe_pool, peer_id
+from testbed.simulator.fixtures import ADMIN_KEY, describe_aggregate, peer_id
 from testbed.simulator.history import expect
 from testbed.simulator.membership.oracle import Oracle, View
 from testbed.simulator.membership.world import Switch, World
@@ -186,7 +186,9 @@ def check_who_may_publish(world: World, holders: Sequence[tuple[int, Identity]])
     probes = []
     for index, invite in holders:
         probes.append(world.sign(index, invite=invite, rollback_id=rollback_id))
-        probes.append(world.sign(index, invite=None, rollback_id=rollback_id, **describe_pool([peer_id(FRESH_KEY)])))
+        probes.append(
+            world.sign(index, invite=None, rollback_id=rollback_id, **describe_aggregate([peer_id(FRESH_KEY)]))
+        )
     for invite in dict.fromkeys(invite for _, invite in holders):
         probes.append(world.sign(FRESH_KEY, invite=invite, rollback_id=rollback_id))
     for node in world.nodes:

@@ -77,8 +77,8 @@ class View:
 
 
 def _list_keys(update: Update) -> set[bytes]:
-    """Return the signer, and the guests of a pool."""
-    return {update.signer, *(entry.key for entry in update.pool or ())}
+    """Return the signer, and the guests of an aggregate."""
+    return {update.signer, *(entry.key for entry in update.aggregate or ())}
 
 
 def _get_invite(update: Update) -> bytes:
@@ -121,7 +121,7 @@ class Effect:
     def excludes(self, update: Update) -> bool:
         if update.signer in self.banned:
             return True
-        if update.pool is not None:
+        if update.aggregate is not None:
             return update.signer in self.removed_sealers
         kept = self.revoked.get(_get_invite(update))
         return kept is not None and update.signer not in kept
@@ -146,7 +146,7 @@ class Membership:
     def allows(self, record: Record) -> bool:
         """Return whether an update may be in the tail, as far as its signer is concerned."""
         update = record.body
-        if update.pool is not None:
+        if update.aggregate is not None:
             is_welcome = update.signer in self.sealers
         else:
             is_welcome = update.signer in self._without_invite or _get_invite(update) in self.active_invites

@@ -12,7 +12,7 @@ from spikemesh.swarm.crdt.sealing import append_tail
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.sync.rpc import call_peer
-from testbed.simulator.fixtures import RUN_ID, describe_pool, make_identity, make_proof, peer_id
+from testbed.simulator.fixtures import RUN_ID, describe_aggregate, make_identity, make_proof, peer_id
 from testbed.simulator.forgery import Forgery, Sum, forge_manifest
 from testbed.simulator.membership.oracle import View
 from testbed.simulator.membership.world import World
@@ -71,8 +71,8 @@ class Rogue:
         return _Chain(append_tail(node.ledger.records, self.id).body, view.log, view.total)
 
     def _sign_padding(self, template: ManifestBody, number: int) -> Record:
-        as_pool = {"invite": None, **describe_pool([peer_id(PADDING_GUEST)])} if number % 2 else {}
-        record, _ = self._world.sign(self._index, rollback_id=template.rollback_id, **as_pool)
+        as_aggregate = {"invite": None, **describe_aggregate([peer_id(PADDING_GUEST)])} if number % 2 else {}
+        record, _ = self._world.sign(self._index, rollback_id=template.rollback_id, **as_aggregate)
         return record
 
     def _upload(self, forgery: Forgery, padding: list[Record]) -> None:

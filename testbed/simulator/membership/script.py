@@ -52,7 +52,7 @@ def run_random_history(seed: int) -> HistoryResult:
     """
 
     async def main() -> HistoryResult:
-        async with Swarm(seed=seed, gossip=GOSSIP, accepts_pools=True) as swarm:
+        async with Swarm(seed=seed, gossip=GOSSIP, accepts_aggregates=True) as swarm:
             return await _RandomHistory(swarm).run()
 
     try:

@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple
 
 from spikemesh.errors import BlobMissing, ModerationError, TransportError
 from spikemesh.swarm.clock import run_inline
-from spikemesh.swarm.crdt import History, Manifest, Record, RecordSet, Replica, derive_pool_key
+from spikemesh.swarm.crdt import History, Manifest, Record, RecordSet, Replica, derive_aggregate_key
 from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.pins import Review
@@ -217,7 +217,7 @@ class World:
 
     def sign(self, signer: int, **fields: Any) -> tuple[Record, bytes]:
         """Sign an update with a new sequence number and a new delta, unless `fields` has them."""
-        chain = (signer, "pool" in fields)
+        chain = (signer, "aggregate" in fields)
         self._last_seqs[chain] += 1
         defaults = {"seq": self._last_seqs[chain], "delta": make_delta(next(self._delta_seeds))}
         record, delta = make_update(signer, **defaults | fields)
@@ -232,7 +232,9 @@ class World:
             "invite": self.swarm.members[index].invite,
             "rollback_id": records.manifest.body.rollback_id,
             "clock": records.next_clock,
-            "version_vector": records.make_version_vector(derive_pool_key(node.id) if "pool" in fields else node.id),
+            "version_vector": records.make_version_vector(
+                derive_aggregate_key(node.id) if "aggregate" in fields else node.id
+            ),
         }
         record, delta = self.sign(index, **defaults | fields)
         is_accepted = await node.publish(record, delta)

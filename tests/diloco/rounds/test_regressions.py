@@ -18,7 +18,7 @@ from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.node import Node
 from spikemesh.utils.units import BITS_PER_BYTE, LossUnit
 from testbed.simulator.cluster import USER_PAUSE, Cluster, LimitedRounds
-from testbed.simulator.fixtures import THETA0, make_entry, make_pool_update, make_update, peer_id
+from testbed.simulator.fixtures import THETA0, make_aggregate_update, make_entry, make_update, peer_id
 from testbed.simulator.guests import PUBLIC_GENESIS
 
 NAMES = ["me", "ada", "bob", "cy", "di", "\x1b[2J`rm`"]
@@ -125,13 +125,13 @@ async def test_simultaneous_updates_may_have_overshot(
 
 
 @pytest.mark.genesis(PUBLIC_GENESIS)
-async def test_cause_names_the_guests_in_pools(cluster: Cluster, tmp_path: Path) -> None:
+async def test_cause_names_the_guests_in_aggregates(cluster: Cluster, tmp_path: Path) -> None:
     watched = Watched(await cluster.start(ME), tmp_path)
     ledger = watched.node.ledger
     watched.measure(2.0)
     for seq, (guest, num_updates) in enumerate([(BOB, 1), (ADA, 2), (ADA, 3)], 1):
         entry = make_entry(peer_id(guest), seq, num_updates, name=NAMES[guest])
-        record, delta = make_pool_update(ME, seq, [entry], run_id=ledger.run_id, clock=seq, loss_change=0.3)
+        record, delta = make_aggregate_update(ME, seq, [entry], run_id=ledger.run_id, clock=seq, loss_change=0.3)
         ledger.insert([record], {record.body.delta_hash: delta})
     cause = {"names": ("ada", "bob"), "num_own_updates": 0, "num_lone_updates": 5, "is_seen_by_all": True}
     fields = watched.measure(3.0).fields
@@ -148,7 +148,7 @@ async def test_guest_is_warned_only_if_it_brings_its_own_data(
     watched = Watched(node, tmp_path)
     worker.detector = watched.detector
     watched.measure(2.0)
-    record, delta = make_pool_update(ME, 1, [make_entry(peer_id(ADA), 1)], run_id=node.ledger.run_id)
+    record, delta = make_aggregate_update(ME, 1, [make_entry(peer_id(ADA), 1)], run_id=node.ledger.run_id)
     node.ledger.insert([record], {record.body.delta_hash: delta})
     assert watched.measure(3.0)
     assert bool(worker.statistics().notices) == (has_own_data or not is_guest)

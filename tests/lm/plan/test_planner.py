@@ -14,18 +14,18 @@ import pytest
 
 from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
+from spikemesh.lm.plan.aggregator import estimate_aggregation_memory_bytes, estimate_host_s
 from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
-from spikemesh.lm.plan.sealer import estimate_host_s, estimate_pooling_memory_bytes
 from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_SPEEDUPS
 from spikemesh.lm.plan.usage import estimate_usage
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train.config import DevicePlan
+from spikemesh.public.aggregator.traffic import FAST_LINK, HOME_LINK, MIN_SLOTS, PROTOCOL_OVERHEAD, Link
+from spikemesh.public.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET, compute_default_round_s
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.run.costs.capacity import FOLLOWER_PROCESS_BYTES
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
-from spikemesh.swarm.pooling.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET, compute_default_round_s
-from spikemesh.swarm.pooling.link import FAST_LINK, HOME_LINK, MIN_PLACES, PROTOCOL_OVERHEAD, Link
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS
 from tests.ui.cli.conftest import Run
 
@@ -234,23 +234,23 @@ def test_one_sealer_is_enough_for_a_few_guests_of_a_small_model() -> None:
     assert plan("nano", is_public=True, num_workers=3, tokens_per_s=700, link=HOME_LINK).num_waiting == 0
 
 
-def test_guests_without_a_place_do_not_shorten_a_run() -> None:
+def test_guests_without_a_slot_do_not_shorten_a_run() -> None:
     crowded = plan(is_public=True, link=Link(10, 10))
-    num_places = crowded.sealers.num_places
-    assert crowded.num_waiting == 200 - num_places > 0 and crowded.sealers.slowdown == 1
-    assert crowded.timing == plan(is_public=True, link=Link(10, 10), num_workers=num_places).timing
+    num_slots = crowded.sealers.num_slots
+    assert crowded.num_waiting == 200 - num_slots > 0 and crowded.sealers.slowdown == 1
+    assert crowded.timing == plan(is_public=True, link=Link(10, 10), num_workers=num_slots).timing
 
 
 @pytest.mark.parametrize("slow", [{"link": Link(16, 1)}, {"link": Link(1, 16)}, {"mbit": 1}])
 def test_a_connection_that_cannot_keep_up_lengthens_a_public_run(slow: dict[str, object]) -> None:
-    options = {"is_public": True, "num_workers": MIN_PLACES}
+    options = {"is_public": True, "num_workers": MIN_SLOTS}
     assert plan(**options, **slow).timing.duration_s > 2 * plan(**options).timing.duration_s
 
 
 def test_the_plan_of_one_pc_matches_the_simulator() -> None:
     measured = read_results("public_run.one_pc")
     sealer = plan("1b", {"outer.round_s": 300}, is_public=True, num_workers=50, link=HOME_LINK).sealers
-    assert 50 <= sealer.num_places_with_member <= measured["crowd.places"]
+    assert 50 <= sealer.num_slots_with_member <= measured["crowd.slots"]
     assert 86_400 * sealer.download_bytes_per_s / 1e9 == pytest.approx(measured["steady.sealer_download"], rel=0.15)
     assert 86_400 * sealer.upload_bytes_per_s / 1e9 == pytest.approx(measured["steady.sealer_upload"], rel=0.15)
     # The plan leaves out the gossip, and the updates of the member in the simulation.
@@ -279,7 +279,7 @@ def test_a_sealers_costs_are_near_those_that_were_measured() -> None:
     """docs/findings.md names the command and the commit."""
     assert plan(is_public=True, num_sealers=3).sealers.time_share == pytest.approx(0.212, rel=0.15)
     assert estimate_host_s(1, 1, 0) == pytest.approx(91e-9, rel=0.15)
-    memory_bytes = FOLLOWER_PROCESS_BYTES + estimate_pooling_memory_bytes(load_preset("10b"))
+    memory_bytes = FOLLOWER_PROCESS_BYTES + estimate_aggregation_memory_bytes(load_preset("10b"))
     assert memory_bytes == pytest.approx(845e6, rel=0.15)
 
 

@@ -1,4 +1,4 @@
-"""A sealer closes its batches in any thread of a pool, and each thread has a heap of its own."""
+"""A sealer closes its batches in any thread of an aggregate, and each thread has a heap of its own."""
 
 import platform
 import subprocess

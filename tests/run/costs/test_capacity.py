@@ -13,7 +13,7 @@ from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import load_preset
 from spikemesh.notices import Code
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.costs.capacity import Footprint, check_join, check_pooling
+from spikemesh.run.costs.capacity import Footprint, check_aggregation, check_join
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import Settings
 from spikemesh.utils.units import format_bytes
@@ -122,10 +122,10 @@ def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch:
 
 def test_a_sealer_is_warned_if_its_batches_do_not_fit(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     follower = Footprint(TINY.num_parameters, TINY.topk_fraction)
-    needed_bytes = follower.estimate_folder_bytes(keep_gb=4) + follower.estimate_pooling_bytes()
+    needed_bytes = follower.estimate_folder_bytes(keep_gb=4) + follower.estimate_aggregation_bytes()
     for free_bytes, is_warned in ((needed_bytes, False), (needed_bytes - 1, True)):
         set_free_bytes(monkeypatch, free_bytes)
-        warning = check_pooling(founder.path.with_name("new"), founder.read_genesis(), config=NodeConfig())
+        warning = check_aggregation(founder.path.with_name("new"), founder.read_genesis(), config=NodeConfig())
         assert (warning is not None) == is_warned
 
 

@@ -12,10 +12,10 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.notices import Code, Notice
+from spikemesh.public.status import AggregatorStatistics
 from spikemesh.run.monitor import health, sealing
 from spikemesh.run.monitor.announcer import Announcer
 from spikemesh.run.monitor.collect import collect_statistics
-from spikemesh.run.monitor.pooling import PoolingStatistics
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealingStatistics
 from spikemesh.swarm.codec import sign_decision
@@ -158,7 +158,7 @@ async def test_member_is_told_when_it_is_named_and_removed(mesh: Mesh) -> None:
 
 
 def test_node_that_was_named_while_offline_is_told() -> None:
-    stats = make_statistics(role="sealer", pooling=PoolingStatistics())
+    stats = make_statistics(role="sealer", aggregator=AggregatorStatistics())
     (event,) = Announcer(Path("/nonexistent"), make_statistics(role="member")).poll(stats)
     assert event.code == Code.SEALER_ROLE_GAINED and "--eval-data" in event.hint
     assert not list(Announcer(Path("/nonexistent")).poll(stats))

@@ -41,6 +41,7 @@ from spikemesh.swarm.codec import (
 )
 from spikemesh.swarm.codec.decisions import encode_roster
 from spikemesh.swarm.crdt import (
+    AggregateEntry,
     BlobRef,
     DecisionBody,
     Genesis,
@@ -48,7 +49,6 @@ from spikemesh.swarm.crdt import (
     Invite,
     LocalTensor,
     ManifestBody,
-    PoolEntry,
     Removal,
     ResetRef,
     Roster,
@@ -114,7 +114,7 @@ BODY = Update(
 )
 UPDATE = sign_record(BODY, KEY)
 ENTRIES = (
-    PoolEntry(
+    AggregateEntry(
         key=b"\x03" * 32,
         seq=7,
         round=6,
@@ -126,11 +126,13 @@ ENTRIES = (
         size=2.0,
         weight=0.75,
     ),
-    PoolEntry(key=b"\x04" * 32, seq=9, round=9, num_updates=0, num_tokens=0, reputation=-0.25),
+    AggregateEntry(key=b"\x04" * 32, seq=9, round=9, num_updates=0, num_tokens=0, reputation=-0.25),
 )
-POOL = sign_record(replace(BODY, proof=None, pool=ENTRIES, weight=4096, num_tokens=40_960, loss_change=-0.25), KEY)
+AGGREGATE = sign_record(
+    replace(BODY, proof=None, aggregate=ENTRIES, weight=4096, num_tokens=40_960, loss_change=-0.25), KEY
+)
 
-HISTORY = (UPDATE, POOL)
+HISTORY = (UPDATE, AGGREGATE)
 PAGE = pack_records(HISTORY)
 REMOVALS = (Removal(1, 2, "retracted"),)
 
@@ -155,7 +157,7 @@ RESET_DECISION = sign_decision(
             removals_hash=hash_removals(REMOVALS),
             history_hash=History(HISTORY).hash_prefix(len(HISTORY)),
             removed_sealers=(b"\x01" * 32,),
-            removed_sample=(POOL.id,),
+            removed_sample=(AGGREGATE.id,),
         ),
         steering=Steering(1, Settings(budget_tokens=50_000_000_000, learning_rate=0.01, dataset=b"list")),
     ),

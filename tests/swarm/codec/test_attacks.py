@@ -39,13 +39,13 @@ from testbed.deltas import decode_delta
 from tests.kernels.implementations import ALL, using
 from tests.swarm.codec.attacks import decisions, deltas, genesis, manifests, messages, records
 from tests.swarm.codec.examples import (
+    AGGREGATE,
     CHUNK,
     DECISION,
     GENESIS,
     HELLO,
     MANIFEST,
     PAGE,
-    POOL,
     RESET_DECISION,
     RUN_ID,
     SECRET_TICKET,
@@ -119,7 +119,7 @@ Reencoder = Callable[[bytes], bytes]
 FORMATS: dict[str, tuple[Reencoder, bytes]] = {
     "delta": (reencode_delta, deltas.VALID),
     "update": (reencode_record, UPDATE.wire),
-    "pool": (reencode_record, POOL.wire),
+    "aggregate": (reencode_record, AGGREGATE.wire),
     "manifest": (reencode_manifest, MANIFEST.wire),
     "decision": (reencode_decision, DECISION.wire),
     "decision with a reset": (reencode_decision, RESET_DECISION.wire),

@@ -235,7 +235,7 @@ def test_every_peer_in_a_message_is_validated(peer: PeerInfo) -> None:
         Hello(run_id=RUN_ID, address=peer),
         Welcome(peers=(PEER, peer)),
         Welcome(peers=(), address=peer),
-        Receipt(state="full", due_s=0.0, max_bytes=0, other_sealers=(PEER, peer)),
+        Receipt(state="full", due_s=0.0, max_bytes=0, other_aggregators=(PEER, peer)),
     ):
         with pytest.raises(InvalidData, match="must be"):
             decode_message(encode_message(message))

@@ -36,23 +36,24 @@ from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, PageIndex
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import (
     WEIGHT_ONE,
+    AggregateEntry,
     BlobRef,
     Decision,
     DecisionBody,
     Genesis,
     Invite,
     Manifest,
-    PoolEntry,
     Roster,
 )
 from spikemesh.swarm.crdt.branches import MAX_SEQ, MAX_WORKERS, VECTOR_ENTRY
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
-from spikemesh.swarm.crdt.records import FORMAT, MAX_COUNTER, MAX_POOL_ENTRIES
+from spikemesh.swarm.crdt.records import FORMAT, MAX_AGGREGATE_ENTRIES, MAX_COUNTER
 from spikemesh.utils.coordinates import TensorSpec, count_chunks
-from testbed.simulator.fixtures import describe_pool
+from testbed.simulator.fixtures import describe_aggregate
 from tests.swarm.codec.examples import (
     ADMIN,
     ADMIN_KEY,
+    AGGREGATE,
     AUTHOR,
     BODY,
     DECISION,
@@ -65,7 +66,6 @@ from tests.swarm.codec.examples import (
     KEY,
     MANIFEST,
     PAGE,
-    POOL,
     PROOF,
     RESET_DECISION,
     ROSTER,
@@ -80,7 +80,7 @@ ENCODINGS = {
     "genesis": encode_genesis(GENESIS),
     "proof": encode(PROOF),
     "update": UPDATE.wire,
-    "pool": POOL.wire,
+    "aggregate": AGGREGATE.wire,
     "decision": DECISION.wire,
     "reset_decision": RESET_DECISION.wire,
     "manifest": MANIFEST.wire,  # It holds the hash of `PAGE`, and so fixes that encoding as well.
@@ -134,7 +134,7 @@ def test_record_round_trip(fields: dict[str, object]) -> None:
 
 
 entries = st.builds(
-    PoolEntry,
+    AggregateEntry,
     key=ids,
     seq=counters,
     round=st.integers(1, 1 << 20),
@@ -149,8 +149,8 @@ entries = st.builds(
 
 
 @given(st.lists(entries, min_size=1, max_size=4, unique_by=lambda entry: entry.key))
-def test_pool_round_trip(guests: list[PoolEntry]) -> None:
-    record = sign_record(replace(POOL.body, **describe_pool(guests)), KEY)
+def test_aggregate_round_trip(guests: list[AggregateEntry]) -> None:
+    record = sign_record(replace(AGGREGATE.body, **describe_aggregate(guests)), KEY)
     assert decode_record(record.wire, run_id=RUN_ID) == record
     assert [record.body.find_entry(guest.key) for guest in guests] == guests
 
@@ -160,12 +160,12 @@ def test_largest_record_is_within_the_limit() -> None:
     # A number takes 9 bytes from 2**32 on, and the total has room for only 63 of those.
     guests = [
         replace(entry, key=number.to_bytes(32, "big"), num_tokens=1 << (32 if number < 63 else 16))
-        for number in range(MAX_POOL_ENTRIES)
+        for number in range(MAX_AGGREGATE_ENTRIES)
     ]
     body = replace(
-        POOL.body,
+        AGGREGATE.body,
         **dict.fromkeys(("rollback_id", "clock", "step", "time_s"), MAX_COUNTER),
-        **describe_pool(guests),
+        **describe_aggregate(guests),
         seq=MAX_SEQ,
         version_vector=bytes(MAX_WORKERS * VECTOR_ENTRY.size),
         delta_bytes=1 << 31,

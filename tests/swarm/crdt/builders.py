@@ -12,22 +12,22 @@ from msgspec.structs import replace
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.crdt import (
     FIXED_POINT_BITS,
+    AggregateEntry,
     Decision,
     History,
     Manifest,
     ManifestBody,
-    PoolEntry,
     Proof,
     Record,
     RecordSet,
     SignedManifest,
     Update,
-    derive_pool_key,
+    derive_aggregate_key,
 )
 from spikemesh.swarm.crdt.moderation import Action, Draft, decide
 from spikemesh.swarm.crdt.sealing import seal
 from testbed.deltas import Delta
-from testbed.simulator.fixtures import GENESIS, RUN_ID, describe_pool
+from testbed.simulator.fixtures import GENESIS, RUN_ID, describe_aggregate
 
 MAX_VALUE = (1 << FIXED_POINT_BITS) - 1
 NO_SIGNATURE = bytes(64)
@@ -62,10 +62,10 @@ def make_record(signer: bytes, seq: int = 1, invite: bytes | None = DEFAULT, **f
     return Record(blake3(wire).digest(), body, wire)
 
 
-def make_pool(sealer: bytes, guests: Iterable[bytes | PoolEntry], seq: int = 1, **fields: Any) -> Record:
-    """Return the pool number `seq` of `sealer`. A key in `guests` stands for one update with one token."""
-    delta_hash = blake3(derive_pool_key(sealer) + b"%d" % seq).digest()
-    return make_record(sealer, seq, None, **{"delta_hash": delta_hash, **describe_pool(guests, seq), **fields})
+def make_aggregate(sealer: bytes, guests: Iterable[bytes | AggregateEntry], seq: int = 1, **fields: Any) -> Record:
+    """Return the aggregate number `seq` of `sealer`. A key in `guests` stands for one update with one token."""
+    delta_hash = blake3(derive_aggregate_key(sealer) + b"%d" % seq).digest()
+    return make_record(sealer, seq, None, **{"delta_hash": delta_hash, **describe_aggregate(guests, seq), **fields})
 
 
 def make_manifest(body: ManifestBody, history: History) -> Manifest:

@@ -16,8 +16,8 @@ from spikemesh.swarm.crdt.moderation import BanKey, Retract, Rollback, Steer, de
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.ui.cli.render.moderation import confirm_preview
 from testbed.simulator.fixtures import GENESIS, RUN_ID, make_entry
-from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, Seal, apply, make_manifest, make_pool, make_record
-from tests.swarm.crdt.test_pools import GUESTS, seal_and_follow
+from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, Seal, apply, make_aggregate, make_manifest, make_record
+from tests.swarm.crdt.test_aggregates import GUESTS, seal_and_follow
 
 INITIAL = RecordSet.initial(replace(GENESIS, is_public=True, budget_tokens=1000, round_tokens=10), RUN_ID)
 
@@ -62,11 +62,11 @@ KEYS = st.sampled_from([ADA, BO, *GUESTS[:6]])
 
 
 def take_random_step(data: st.DataObject, records: RecordSet, seq: int) -> RecordSet:
-    """Add a pool and a member's update, and then maybe seal, ban, remove updates or change a share."""
+    """Add an aggregate and a member's update, and then maybe seal, ban, remove updates or change a share."""
     rollback_id = records.manifest.body.rollback_id
     entries = [make_entry(key, seq, num_tokens=seq) for key in data.draw(st.sets(KEYS, min_size=2))]
-    pool = make_pool(FOUNDER, entries, seq, rollback_id=rollback_id)
-    records = apply(records, pool, make_record(ADA, seq, rollback_id=rollback_id))
+    aggregate = make_aggregate(FOUNDER, entries, seq, rollback_id=rollback_id)
+    records = apply(records, aggregate, make_record(ADA, seq, rollback_id=rollback_id))
 
     key = data.draw(KEYS)
     target = data.draw(st.sampled_from([record.id for record in records.iter_visible()]))
@@ -94,7 +94,7 @@ def test_ban_returns_each_token_once_on_every_node(data: st.DataObject, max_tall
             expected = 0
             for record in records.iter_visible():
                 body = record.body
-                entries = body.pool or [make_entry(body.signer, num_tokens=body.num_tokens)]
+                entries = body.aggregate or [make_entry(body.signer, num_tokens=body.num_tokens)]
                 if record.share:
                     expected += sum(entry.num_tokens for entry in entries if entry.key not in records.roster.banned)
 
@@ -108,15 +108,15 @@ def test_ban_returns_each_token_once_on_every_node(data: st.DataObject, max_tall
 
 def test_history_is_read_only_once_for_a_banned_guest_without_a_tally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tallies, "MAX_GUEST_TALLIES", 4)
-    records = apply(INITIAL, make_pool(FOUNDER, [*GUESTS[:9], CY]), Seal(), BanKey(CY))
+    records = apply(INITIAL, make_aggregate(FOUNDER, [*GUESTS[:9], CY]), Seal(), BanKey(CY))
     assert CY not in records.manifest.tallies.guests and records.num_tokens == 9
-    records = seal_and_follow(apply(records, make_pool(FOUNDER, [BO, CY], 2)))
+    records = seal_and_follow(apply(records, make_aggregate(FOUNDER, [BO, CY], 2)))
     monkeypatch.delattr(Manifest, "iter_entries")
     assert records.num_tokens == 10
 
 
 def test_preview_of_a_ban_says_that_the_run_resumes(capsys: pytest.CaptureFixture[str]) -> None:
-    records = apply(INITIAL, make_pool(FOUNDER, [make_entry(BO, num_tokens=400), make_entry(CY, num_tokens=600)]))
+    records = apply(INITIAL, make_aggregate(FOUNDER, [make_entry(BO, num_tokens=400), make_entry(CY, num_tokens=600)]))
     confirm_preview(compare(records, decide(records, BanKey(CY)).records), yes=True)
     output = capsys.readouterr().out
     assert "returns 600 tokens" in output and "(40 %). Running workers train the rest" in output

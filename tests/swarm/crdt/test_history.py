@@ -23,7 +23,7 @@ from spikemesh.swarm.crdt import BlobRef, History, Manifest, Record, RecordSet, 
 from spikemesh.swarm.crdt.history import PAGE_RECORDS, pack_records
 from spikemesh.swarm.crdt.sealing import seal
 from testbed.simulator.fixtures import RUN_ID, make_entry
-from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, make_manifest, make_pool, make_record
+from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, make_aggregate, make_manifest, make_record
 
 MAX_LENGTH = 2 * PAGE_RECORDS + 20
 EDGES = [0, 1, *(pages * PAGE_RECORDS + offset for pages in (1, 2) for offset in (-1, 0, 1))]
@@ -32,14 +32,14 @@ POSITIONS = st.sampled_from(EDGES) | st.integers(0, MAX_LENGTH)
 
 @cache
 def get_record(number: int) -> Record:
-    """Return one of many updates. Some share their deltas, some are pools, and one worker has only a few."""
+    """Return one of many updates. Some share their deltas, some are aggregates, and one worker has only a few."""
     worker = CY if number % 100 == 1 else (ADA, BO)[number % 2]
     delta_hash = blake3(b"%d" % (number % 200)).digest()
     if number % 7 == 0:
         # One guest has only a few updates, and another is sometimes listed without any.
         key = b"rare" if number % 140 == 7 else b"busy"
         guests = [make_entry(key.ljust(32), number + 1, 2), make_entry(ADA, number + 1, number % 3)]
-        return make_pool(FOUNDER, guests, number + 1, delta_hash=delta_hash)
+        return make_aggregate(FOUNDER, guests, number + 1, delta_hash=delta_hash)
     return make_record(worker, number + 1, None, delta_hash=delta_hash)
 
 
@@ -197,7 +197,7 @@ def check_tally(manifest: Manifest, key: bytes, branch: Branch) -> None:
 
 
 def check_guest_tallies(manifest: Manifest, branch: Branch) -> None:
-    for key in {entry.key for record in branch.records for entry in record.body.pool or ()}:
+    for key in {entry.key for record in branch.records for entry in record.body.aggregate or ()}:
         listed = {at: entry for at, record in enumerate(branch.records) if (entry := record.body.find_entry(key))}
         sealed = {position: listed[position] for position in branch.sealed if position in listed}
         num_listed = sum(entry.num_updates for entry in listed.values())
@@ -208,7 +208,7 @@ def check_guest_tallies(manifest: Manifest, branch: Branch) -> None:
         assert tally.num_updates == tally.num_tokens == sum(entry.num_updates for entry in sealed.values())
         assert tally.num_removed == num_listed - tally.num_updates
         if sealed:
-            assert (tally.last_position, tally.latest.pool) == (max(sealed), (sealed[max(sealed)],))
+            assert (tally.last_position, tally.latest.aggregate) == (max(sealed), (sealed[max(sealed)],))
 
 
 def test_false_token_counts_cannot_overflow_a_tally() -> None:

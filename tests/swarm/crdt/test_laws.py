@@ -26,8 +26,8 @@ from tests.swarm.crdt.builders import (
     Seal,
     Step,
     apply,
+    make_aggregate,
     make_delta,
-    make_pool,
     make_record,
 )
 
@@ -42,7 +42,7 @@ def draw_step(draw: st.DrawFn, records: RecordSet, number: int) -> Step:
     fields = {"rollback_id": records.manifest.body.rollback_id, "weight": number + 1}
     if draw(st.booleans()):
         updates = [make_record(key, number + 1, invite, **fields) for invite in (DEFAULT, LAB, None)]
-        return draw(st.sampled_from([*updates, make_pool(key, [CY], number + 1, **fields)]))
+        return draw(st.sampled_from([*updates, make_aggregate(key, [CY], number + 1, **fields)]))
     target = draw(st.sampled_from([*get_visible(records)] or [b""]))
     sealer = draw(st.sampled_from(sorted(records.roster.sealers)))
     removals = [Retract((target,)), Rollback(target), RemoveSealer(key), BanKey(key), BanInvite("lab")]
@@ -156,9 +156,9 @@ def test_every_state_is_as_if_only_its_visible_updates_had_existed(items: list[I
         pytest.param(make_record(ADA, invite=LAB), False, id="revoked invite"),
         pytest.param(make_record(BO), False, id="banned key with an active invite"),
         pytest.param(make_record(ADA, rollback_id=1), False, id="another rollback id"),
-        pytest.param(make_pool(FOUNDER, [CY]), True, id="pool of a sealer"),
-        pytest.param(make_pool(ADA, [CY]), False, id="pool of a member"),
-        pytest.param(make_pool(FOUNDER, [BO, CY]), True, id="pool with a banned guest"),
+        pytest.param(make_aggregate(FOUNDER, [CY]), True, id="aggregate of a sealer"),
+        pytest.param(make_aggregate(ADA, [CY]), False, id="aggregate of a member"),
+        pytest.param(make_aggregate(FOUNDER, [BO, CY]), True, id="aggregate with a banned guest"),
     ],
 )
 def test_which_updates_count(record: Record, counts: bool) -> None:
@@ -200,7 +200,7 @@ def test_false_clock_has_no_effect_once_it_is_sealed() -> None:
 
 
 def test_records_show_who_is_a_member() -> None:
-    guests = make_pool(FOUNDER, [CY])
+    guests = make_aggregate(FOUNDER, [CY])
     records = apply(START, make_record(ADA), make_record(BO), guests, BanKey(BO))
     assert [key for key in (FOUNDER, ADA, BO, CY, LAB) if records.is_member(key)] == [FOUNDER, ADA]
     assert records.counts == {ADA: 1, BO: 1, CY: 1}

@@ -24,7 +24,7 @@ FAULTS = {
     "no sealer left",
     "padded history adopted",
     "partition",
-    "pool with a banned guest",
+    "aggregate with a banned guest",
     "race lost",
     "seal by a removed sealer",
     "stale decision",

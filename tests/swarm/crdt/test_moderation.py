@@ -36,7 +36,7 @@ from tests.swarm.crdt.builders import (
     Step,
     apply,
     apply_draft,
-    make_pool,
+    make_aggregate,
     make_record,
     merge,
 )
@@ -95,13 +95,13 @@ def test_invite_admits_its_holders() -> None:
     assert list(RUN.roster.invites.values()) == [Invite("default", DEFAULT), Invite("lab", LAB)]
 
 
-def test_sealer_needs_no_invite_and_signs_pools_until_it_is_removed() -> None:
+def test_sealer_needs_no_invite_and_signs_aggregates_until_it_is_removed() -> None:
     named = apply(RUN, AddSealer(CY))
     assert can_publish(named, CY, None)
-    assert named.accepts(make_pool(CY, [FRESH]))
+    assert named.accepts(make_aggregate(CY, [FRESH]))
     removed = apply(named, RemoveSealer(CY))
     assert not can_publish(removed, CY, None)
-    assert not removed.accepts(make_pool(CY, [FRESH]))
+    assert not removed.accepts(make_aggregate(CY, [FRESH]))
     assert can_publish(removed, CY, LAB)
 
 
@@ -129,7 +129,7 @@ def test_work_of_a_banned_key_can_be_retracted_later() -> None:
 
 
 def test_ban_of_a_guest_does_not_affect_the_sealer_that_signed_for_it() -> None:
-    records = apply(RUN, make_pool(FOUNDER, [FRESH]), BanKey(FRESH, retract=True))
+    records = apply(RUN, make_aggregate(FOUNDER, [FRESH]), BanKey(FRESH, retract=True))
     assert get_visible(records) == get_visible(RUN)
     assert records.roster.sealers == {FOUNDER}
     assert records.roster.is_invite_active(DEFAULT)

@@ -29,7 +29,7 @@ from spikemesh.swarm.crdt import (
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer
 from spikemesh.swarm.crdt.record_set import ID_DIGITS
 from spikemesh.swarm.crdt.sync import MAX_LISTED_IDS, MAX_RANGES, MAX_RECORDS
-from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, Seal, apply, make_pool, make_record
+from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, Seal, apply, make_aggregate, make_record
 
 BODY = make_record(ADA).body
 ZERO = Accumulator.zero(1)
@@ -173,9 +173,9 @@ def test_push_is_bounded_and_starts_no_comparison() -> None:
     assert len(push.records) == MAX_RECORDS and respond(make_replica([]), push).is_empty
 
 
-def test_push_of_large_pools_fits_into_a_message() -> None:
-    pools = [make_pool(FOUNDER, [number.to_bytes(32, "big") for number in range(256)])] * MAX_RECORDS
-    assert 0 < len(transmit(make_push(make_replica([]), pools)).records) < MAX_RECORDS
+def test_push_of_large_aggregates_fits_into_a_message() -> None:
+    aggregates = [make_aggregate(FOUNDER, [number.to_bytes(32, "big") for number in range(256)])] * MAX_RECORDS
+    assert 0 < len(transmit(make_push(make_replica([]), aggregates)).records) < MAX_RECORDS
 
 
 @cache

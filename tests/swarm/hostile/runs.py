@@ -12,6 +12,8 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace
 
+from spikemesh.public.aggregator.slots import MIN_GRACE_S
+from spikemesh.public.limits import MAX_NEW_KEYS
 from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import (
     BlobPart,
@@ -30,8 +32,6 @@ from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Proof, Record, SignedManif
 from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.pooling.limits import MAX_NEW_KEYS
-from spikemesh.swarm.roles.guest_places import MIN_GRACE_S
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.utils.files.scratch import Blob
@@ -87,7 +87,9 @@ class Run:
                 node.add_bucket(BucketBackend(context=node.context, client=client, rng=rng, config=BUCKET))
 
         contacts = self.nodes.values() if self.bucket is None else ()
-        node = await self.cluster.start(number, *contacts, prepare=prepare, **{"pooling": self.model.pooling} | options)
+        node = await self.cluster.start(
+            number, *contacts, prepare=prepare, **{"screening": self.model.screening} | options
+        )
         self.nodes[number] = node
         return node
 
@@ -97,7 +99,7 @@ class Run:
 
     def sign(self, signer: int, seq: int = 1, signal: float = SIGNAL, **fields: Any) -> Record:
         """Sign an update, which is harmful if `signal` is negative. `fields` are passed to `make_update`."""
-        is_guest = self.cluster.genesis.is_public and fields.get("invite", INVITE) is None and "pool" not in fields
+        is_guest = self.cluster.genesis.is_public and fields.get("invite", INVITE) is None and "aggregate" not in fields
         make_delta = self.model.make_signs if is_guest else self.model.make_delta
         defaults = {"delta": make_delta(THETA0, next(self._seeds), signal), "weight": WEIGHT}
         record, delta = make_update(signer, seq, run_id=self.cluster.run_id, **defaults | fields)
@@ -131,13 +133,13 @@ class Run:
     async def converge(self) -> None:
         await self.cluster.wait_until_equal(*self.nodes.values())
 
-    def list_pools(self) -> list[Update]:
-        """Return the pools that count at the founder's node, oldest first."""
-        return [body for body in get_visible(self.admin.ledger.records).values() if body.pool is not None]
+    def list_aggregates(self) -> list[Update]:
+        """Return the aggregates that count at the founder's node, oldest first."""
+        return [body for body in get_visible(self.admin.ledger.records).values() if body.aggregate is not None]
 
-    def count_pooled(self, key: bytes | None = None) -> int:
-        """Return how many updates of this guest, or of all guests, those pools contain."""
-        entries = (entry for pool in self.list_pools() for entry in pool.pool or ())
+    def count_aggregated(self, key: bytes | None = None) -> int:
+        """Return how many updates of this guest, or of all guests, those aggregates contain."""
+        entries = (entry for aggregate in self.list_aggregates() for entry in aggregate.aggregate or ())
         return sum(entry.num_updates for entry in entries if key in (None, entry.key))
 
     def assert_exact_sum(self, node: Node) -> None:
@@ -208,7 +210,7 @@ class Attacker:
     async def wait_for_outcomes(self, records: Sequence[Record], sealer: Node | None = None) -> list[Rejection | None]:
         """Submit updates until each is judged, one at a time for each key. Return why each was not used."""
         outcomes: dict[Record, Rejection | None] = {}
-        # A key that stops asking keeps its place for a while, so the sealer admits many keys in batches.
+        # A key that stops asking keeps its slot for a while, so the sealer admits many keys in batches.
         for _ in range(300 + int(MIN_GRACE_S) * (len(records) // MAX_NEW_KEYS)):
             first_open = {record.body.signer: record for record in reversed(records) if record not in outcomes}
             if not first_open:

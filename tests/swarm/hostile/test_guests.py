@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
+from spikemesh.public.aggregator.schedule import get_max_update_tokens
+from spikemesh.public.limits import MAX_NEW_KEYS
 from spikemesh.swarm.codec import Rejection, Submission
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract, Rollback
-from spikemesh.swarm.pooling.limits import MAX_NEW_KEYS
-from spikemesh.swarm.roles.schedule import get_max_update_tokens
 from testbed.sealing import get_visible
 from testbed.simulator.cluster import make_budget_genesis
-from testbed.simulator.fixtures import THETA0, describe_pool, peer_id
+from testbed.simulator.fixtures import THETA0, describe_aggregate, peer_id
 from testbed.simulator.guests import PUBLIC_GENESIS, SimulatedGuest, to_signs
 from tests.swarm.hostile.runs import FIRST_KEY, Attacker, Run, open_run
 
@@ -51,7 +51,7 @@ async def test_sealer_rejects_what_breaks_the_rules_and_tells_its_user(run: Run)
         ({}, Rejection.BANNED),
         ({"delta": b"not a delta"}, Rejection.INVALID),
         ({"delta": run.model.make_delta(THETA0, 900)}, Rejection.INVALID),
-        ({"delta": run.model.make_signs(THETA0, 902), **describe_pool([peer_id(GUEST)])}, Rejection.INVALID),
+        ({"delta": run.model.make_signs(THETA0, 902), **describe_aggregate([peer_id(GUEST)])}, Rejection.INVALID),
         ({"delta": run.model.make_signs(THETA0, 903)}, Rejection.COPY),
         ({"delta": to_signs(0 * THETA0)}, Rejection.LOW_REPUTATION),
         ({"signal": -1}, Rejection.LOW_REPUTATION),
@@ -61,11 +61,11 @@ async def test_sealer_rejects_what_breaks_the_rules_and_tells_its_user(run: Run)
     max_tokens = get_max_update_tokens(run.admin.ledger.records)
     boastful = attacker.sign(50, delta=run.model.make_signs(THETA0, 903), num_tokens=2 * max_tokens)
     assert await attacker.wait_for_outcomes([boastful]) == [None]
-    assert run.list_pools()[0].num_tokens == max_tokens
+    assert run.list_aggregates()[0].num_tokens == max_tokens
     records = [attacker.sign(key, **fields) for key, (fields, _) in enumerate(cases)]
     assert await attacker.wait_for_outcomes(records) == [rejection for _, rejection in cases]
-    assert run.count_pooled() == 1
-    screened = {key: found.reason for key, found in run.admin.pooler.queue.log.screened.items()}
+    assert run.count_aggregated() == 1
+    screened = {key: found.reason for key, found in run.admin.aggregator.queue.log.screened.items()}
     assert screened == {peer_id(FIRST_KEY + key): rejection for key, (_, rejection) in enumerate(cases[:-1])}
 
 
@@ -80,7 +80,7 @@ async def test_guests_delta_stays_out_of_every_store(run: Run) -> None:
     attacker = Attacker(run, None)
     record = attacker.sign(0)
     await attacker.submit(record)
-    await run.cluster.wait_until(lambda: bool(run.admin.pooler.queue.waiting), timeout_s=10)
+    await run.cluster.wait_until(lambda: bool(run.admin.aggregator.queue.waiting), timeout_s=10)
     assert not run.admin.ledger.store.blobs.has(record.body.delta_hash)
     await attacker.wait_for_outcomes([record])
     await run.converge()
@@ -99,7 +99,7 @@ async def test_update_counts_once_even_at_another_sealer_and_after_a_retraction_
     await run.stop(0)
     await run.start(0)
     assert await attacker.wait_for_outcomes([record, attacker.sign(0, seq=1)]) == [Rejection.COPY] * 2
-    assert not run.list_pools()
+    assert not run.list_aggregates()
 
 
 async def test_members_update_cannot_be_replayed_as_a_submission(run: Run) -> None:
@@ -121,12 +121,12 @@ async def test_replay_of_a_guests_record_without_its_delta_costs_the_guest_nothi
     await run.cluster.clock.sleep(3)
     await guest.node.submitter.add(record, run.deltas[record.body.delta_hash])
     await run.cluster.wait_until(lambda: guest.num_used == 1, timeout_s=9)  # A download times out after 10 s.
-    assert not run.admin.pooler.queue.log.screened
+    assert not run.admin.aggregator.queue.log.screened
 
 
 @pytest.mark.long
 async def test_withheld_deltas_do_not_lock_a_new_guest_out(run: Run) -> None:
-    """The attacker has a key for each place, and submits again whenever a download has failed."""
+    """The attacker has a key for each slot, and submits again whenever a download has failed."""
     attacker = Attacker(run, None)
     records = [attacker.sign(key) for key in range(MAX_NEW_KEYS)]
     attacker.withheld |= {record.body.delta_hash for record in records}
@@ -135,26 +135,33 @@ async def test_withheld_deltas_do_not_lock_a_new_guest_out(run: Run) -> None:
         await asyncio.gather(*map(attacker.submit, records))
         if second == 2:
             await guest.submit()
-        assert len(run.admin.pooler.queue.downloading) <= MAX_NEW_KEYS
+        assert len(run.admin.aggregator.queue.downloading) <= MAX_NEW_KEYS
         await run.cluster.clock.sleep(1)
         if guest.num_used:
             break
-    assert run.count_pooled() == guest.num_used == 1
+    assert run.count_aggregated() == guest.num_used == 1
 
 
-async def test_key_that_ignores_its_due_time_gets_one_update_into_each_pool(run: Run) -> None:
+async def test_key_that_ignores_its_due_time_gets_one_update_into_each_aggregate(run: Run) -> None:
     attacker = Attacker(run, None)
     seq = 1
-    while len(run.list_pools()) < 6:
+    while len(run.list_aggregates()) < 6:
         receipt = await attacker.submit(attacker.sign(0, seq))
         seq += receipt.state != "later"
         await run.cluster.clock.sleep(0.1)
     assert run.admin.context.is_established(peer_id(FIRST_KEY))
-    assert [entry.seq for pool in run.list_pools() for entry in pool.pool or ()] == [1, 2, 3, 4, 5, 6]
+    assert [entry.seq for aggregate in run.list_aggregates() for entry in aggregate.aggregate or ()] == [
+        1,
+        2,
+        3,
+        4,
+        5,
+        6,
+    ]
 
 
 @pytest.mark.long
-async def test_check_ins_take_no_more_places_than_a_batch_has_and_do_not_lock_a_new_guest_out(run: Run) -> None:
+async def test_check_ins_take_no_more_slots_than_a_cohort_has_and_do_not_lock_a_new_guest_out(run: Run) -> None:
     attacker = Attacker(run, None)
 
     async def check_in_all() -> list[str]:
@@ -173,11 +180,11 @@ async def test_check_ins_take_no_more_places_than_a_batch_has_and_do_not_lock_a_
 @pytest.mark.parametrize("action", ["ban", "rollback", "retraction"])
 @pytest.mark.parametrize("is_closing", [False, True], ids=["queued", "closing"])
 async def test_moderation_drops_waiting_work_and_clears_the_remainder(run: Run, action: str, is_closing: bool) -> None:
-    """The decision arrives while the update waits in the queue, or while its pool is being computed."""
+    """The decision arrives while the update waits in the queue, or while its aggregate is being computed."""
     attacker = Attacker(run, None)
     sealer = run.admin
     await attacker.wait_for_outcomes([attacker.sign(1)])
-    aggregator = sealer.pooler._screening.aggregator
+    aggregator = sealer.aggregator._screening.aggregator
     assert aggregator.remainder is not None
     first_id = next(iter(sealer.ledger.records)).id
     decision = {
@@ -191,7 +198,7 @@ async def test_moderation_drops_waiting_work_and_clears_the_remainder(run: Run, 
 
     async def decide_while_closing(work: Callable[..., Any], *args: Any) -> Any:
         result = await offload(work, *args)
-        if work == sealer.pooler._screening.close:
+        if work == sealer.aggregator._screening.close:
             await sealer.admin.apply(decision[action])
         return result
 
@@ -200,10 +207,10 @@ async def test_moderation_drops_waiting_work_and_clears_the_remainder(run: Run, 
     record = attacker.sign(0)
     await attacker.submit(record)
     if not is_closing:
-        await run.cluster.wait_until(lambda: bool(sealer.pooler.queue.waiting), timeout_s=10)
+        await run.cluster.wait_until(lambda: bool(sealer.aggregator.queue.waiting), timeout_s=10)
         await sealer.admin.apply(decision[action])
         await run.cluster.clock.sleep(0.01)
-        assert sealer.pooler._screening.aggregator.remainder is None  # A rollback replaces the aggregator.
+        assert sealer.aggregator._screening.aggregator.remainder is None  # A rollback replaces the aggregator.
 
     # A retraction is not about this guest, whose update is lost only if it was mixed with the old remainder.
     expected = {
@@ -212,6 +219,6 @@ async def test_moderation_drops_waiting_work_and_clears_the_remainder(run: Run, 
         "retraction": Rejection.WITHHELD if is_closing else None,
     }[action]
     assert await attacker.wait_for_outcomes([record]) == [expected]
-    assert run.count_pooled(record.body.signer) == (expected is None)
-    assert (sealer.pooler._screening.aggregator.remainder is None) == (expected is not None)
-    assert any("withheld a pool, because a ban" in str(event) for event in events) == is_closing
+    assert run.count_aggregated(record.body.signer) == (expected is None)
+    assert (sealer.aggregator._screening.aggregator.remainder is None) == (expected is not None)
+    assert any("withheld an aggregate, because a ban" in str(event) for event in events) == is_closing

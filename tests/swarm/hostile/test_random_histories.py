@@ -19,7 +19,7 @@ SITUATIONS = {
     *("absent admin", "stale admin", "stale sealer", "rival reset", "race", "return to the tail", "late reset"),
     *("dishonest seal", "reported sum", "seal by a removed sealer", "seal by a non-sealer"),
     *("waiting branch", "branch averaged", "sealed branch averaged"),
-    *("equivocation", "pool", "outsider", "withheld delta", "withholding node"),
+    *("equivocation", "aggregate", "outsider", "withheld delta", "withholding node"),
     *("gossip", "bucket", "mixed", "crash", "partition", "pause", "pruning", "snapshot", "full pages"),
 }
 

@@ -22,7 +22,7 @@ from spikemesh.swarm.sync.rpc import call_peer
 from spikemesh.utils.coordinates import get_initial_shapes
 from testbed.sealing import get_visible
 from testbed.simulator.cluster import Cluster
-from testbed.simulator.fixtures import GENESIS, RUN_ID, make_identity, make_pool_update, make_update, peer_id
+from testbed.simulator.fixtures import GENESIS, RUN_ID, make_aggregate_update, make_identity, make_update, peer_id
 from tests.swarm.hostile.attacks import (
     ATTACKER,
     INITIAL_WEIGHTS,
@@ -61,12 +61,12 @@ async def test_record_is_admitted_only_if_its_blob_is_a_matching_delta(cluster: 
 
 
 async def test_records_with_borrowed_authority_do_not_count(cluster: Cluster) -> None:
-    """A member signs a pool, an outsider copies a member's proof, and another run is replayed."""
+    """A member signs an aggregate, an outsider copies a member's proof, and another run is replayed."""
     node = await cluster.start(1)
     (valid, delta) = make_update(2, 1)
     stolen = msgspec.structs.replace(valid.body, signer=peer_id(ATTACKER))
     records = [
-        make_pool_update(2, 1, [peer_id(ATTACKER)], delta=delta)[0],
+        make_aggregate_update(2, 1, [peer_id(ATTACKER)], delta=delta)[0],
         sign_record(stolen, make_identity(ATTACKER).private_key),
         make_update(2, 1, run_id=bytes(32))[0],
     ]

@@ -9,7 +9,7 @@ from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.crdt.moderation import AddSealer, RemoveSealer
 from spikemesh.swarm.sync.bucket.manifests import MAX_MANIFEST_READS
 from testbed.sealing import get_visible
-from testbed.simulator.fixtures import INVITE, describe_pool, make_identity, peer_id
+from testbed.simulator.fixtures import INVITE, describe_aggregate, make_identity, peer_id
 from testbed.simulator.forgery import Forgery, forge_manifest, read_sum
 from testbed.simulator.guests import PUBLIC_GENESIS
 from tests.swarm.hostile.runs import FIRST_KEY, NEWCOMER, Attacker, Run
@@ -53,7 +53,7 @@ async def test_current_sealers_forgery_is_adopted_and_reported(run: Run) -> None
 @pytest.mark.parametrize("reset", ["old", "new"])
 @pytest.mark.genesis(PUBLIC_GENESIS)
 async def test_removed_sealer_has_no_effect_on_members_or_newcomers(run: Run, reset: str) -> None:
-    """It signs more manifests than a node reads in one poll of a bucket, and a pool."""
+    """It signs more manifests than a node reads in one poll of a bucket, and an aggregate."""
     attacker = await start_with_sealer(run)
     before = run.admin.ledger.replica
     await run.decide(RemoveSealer(SEALER.id))
@@ -61,7 +61,7 @@ async def test_removed_sealer_has_no_effect_on_members_or_newcomers(run: Run, re
     for key in range(MAX_MANIFEST_READS + 2):
         await attacker.offer(key, forge_seal(attacker, replica), list(run.nodes.values()))
     attacker.invite = None
-    await attacker.publish([attacker.sign(0, **describe_pool([peer_id(FIRST_KEY + 1)]))])
+    await attacker.publish([attacker.sign(0, **describe_aggregate([peer_id(FIRST_KEY + 1)]))])
 
     await run.train()
     await run.seal()

@@ -88,7 +88,7 @@ class Attack:
         await self.run.cluster.clock.sleep(10)
 
     async def assert_unharmed(self) -> None:
-        """Assert that training goes on, and that only members' updates and the founder's helpful pools count."""
+        """Assert that training goes on, and that only members' updates and the founder's helpful aggregates count."""
         await self.run.train()
         for node in self.run.nodes.values():
             self.run.assert_exact_sum(node)
@@ -96,7 +96,7 @@ class Attack:
             assert visible.keys() >= self.run.honest_ids
             for body in (visible[record_id] for record_id in visible.keys() - self.run.honest_ids):
                 is_screened = (
-                    body.pool is not None and body.signer == self.run.admin.id and (body.loss_change or 0.0) < 0
+                    body.aggregate is not None and body.signer == self.run.admin.id and (body.loss_change or 0.0) < 0
                 )
                 assert self.role == "member" or (self.role == "guest" and is_screened)
 
@@ -181,7 +181,7 @@ async def test_a4_junk_does_not_make_an_update_permanent(attack: Attack, role: s
     num_junk = 1 + run.admin.ledger.budget_bytes // first.body.delta_bytes
     await attack.send([attacker.sign(key % 40, 2, signal=-1) for key in range(num_junk)])
     await attack.assert_unharmed()
-    assert run.count_pooled() == (role == "guest")
+    assert run.count_aggregated() == (role == "guest")
     await run.decide(Retract(tuple(get_visible(run.admin.ledger.records))))
     for node in run.nodes.values():
         assert not any(chunk.values.any() for chunk in node.ledger.replica.accumulator.chunks)
@@ -196,7 +196,7 @@ async def test_a5_many_keys_dilute_no_more_than_a_few_workers(attack: Attack, ro
     rounds = start_rounds(await run.start(NEWCOMER), tmp_path)
     await attack.send([attack.attacker.sign(key, 2) for key in range(200)])
     await attack.assert_unharmed()
-    assert run.count_pooled() == (200 if role == "guest" else 0)
+    assert run.count_aggregated() == (200 if role == "guest" else 0)
     assert rounds.measure_participation() == (4 + MIN_COUNTED_NEW_GUESTS * (role == "guest"), 0.0)
 
 

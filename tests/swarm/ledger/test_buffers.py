@@ -21,7 +21,7 @@ from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.store import get_blob_path
 from testbed.simulator.disk import MemoryStore
-from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0, describe_pool, make_identity, make_update, peer_id
+from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0, describe_aggregate, make_identity, make_update, peer_id
 from tests.support.buffers import BUFFER_GENESIS, make_buffers, make_delta_with
 from tests.swarm.node.mesh import Mesh, each_backend
 
@@ -203,8 +203,8 @@ def test_invalid_buffers_are_not_admitted(name: str) -> None:
 
 def test_valid_buffers_need_a_member_and_a_run_that_has_them() -> None:
     assert safetensors.numpy.load(check_delta(VALID))["buffers"].tobytes() == VALID
-    with pytest.raises(InvalidData, match="pool"):
-        check_delta(VALID, invite=None, **describe_pool([peer_id(2)]))
+    with pytest.raises(InvalidData, match="aggregate"):
+        check_delta(VALID, invite=None, **describe_aggregate([peer_id(2)]))
     with pytest.raises(InvalidData):
         check_delta(VALID, GENESIS)
     body = replace(Manifest.initial(GENESIS, RUN_ID).body, signer=peer_id(0), buffers=BlobRef.describe(VALID))

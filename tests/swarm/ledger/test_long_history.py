@@ -98,7 +98,7 @@ def measure(backend: str, store: MemoryStore, counts: Counter[str], folder: Path
         for number in range(3):
             mesh.disks[f"node-{number}"] = copy_store(store)
         counts.clear()
-        sealer = await mesh.join(0, is_connected=False, pooling=toy.pooling)
+        sealer = await mesh.join(0, is_connected=False, screening=toy.screening)
         end_step("start")
         await mesh.clock.sleep(0.0)
         await mesh.connect(0)
@@ -116,7 +116,7 @@ def measure(backend: str, store: MemoryStore, counts: Counter[str], folder: Path
         await mesh.clock.sleep(60.0)
         await mesh.wait_until_equal(sealer, member, guest)
         assert sealer.ledger.records.counts[guest.id]
-        end_step("pool")
+        end_step("aggregate")
         await mesh.seal()
         end_step("seal")
         await mesh.wait_until_equal(sealer, member, guest)

@@ -12,9 +12,9 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import PeerRefused, PeerUnreachable
+from spikemesh.public.guest.outbox import Outbox
+from spikemesh.public.limits import compute_aggregate_fraction, estimate_delta_bytes
 from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, Message, Refusal, Selection
-from spikemesh.swarm.ledger.outbox import Outbox
-from spikemesh.swarm.pooling.limits import compute_pool_fraction, estimate_delta_bytes
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.relaying import compute_patience_s
 from spikemesh.swarm.sync.uploads import FIRST_ALLOWANCE_BYTES, MAX_DRAIN_S, NUM_PERMITS, TURN_S, Uploads
@@ -54,7 +54,7 @@ class Server:
         clock = SimpleNamespace(monotonic_s=lambda: self.now_s)
         ledger = SimpleNamespace(outbox=Outbox())
         context: Any = SimpleNamespace(clock=clock, downloader=self.downloader, is_member=is_member, ledger=ledger)
-        context.pooler = SimpleNamespace(place_holders=[peer.to_bytes(32) for peer in placed])
+        context.aggregator = SimpleNamespace(slot_holders=[peer.to_bytes(32) for peer in placed])
         peers: Any = SimpleNamespace(is_established=lambda key: int.from_bytes(key) in established)
         transport: Any = SimpleNamespace(is_sending=lambda key: self.is_sending)
         self._uploads = Uploads(context, peers, transport)
@@ -122,9 +122,9 @@ async def test_own_update_is_always_sent_and_uses_up_the_allowance(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("spikemesh.swarm.sync.uploads.FIRST_ALLOWANCE_BYTES", 2 * PART_BYTES)
-    pool = bytes(PART_BYTES)
+    aggregate = bytes(PART_BYTES)
     guest = await cluster.start(1, invite=None)
-    guest.ledger.store.blobs.put_verified(blake3(pool).digest(), pool)
+    guest.ledger.store.blobs.put_verified(blake3(aggregate).digest(), aggregate)
     record, delta = make_update(1, 1, delta=b"x" * PART_BYTES, invite=None, run_id=cluster.run_id)
     await guest.submitter.add(record, delta)
 
@@ -132,9 +132,9 @@ async def test_own_update_is_always_sent_and_uses_up_the_allowance(
         request = GetBlob(hash=blake3(blob).digest(), offset=0, length=len(blob))
         return isinstance(await guest.handler._answer(key, request), BlobPart)
 
-    assert await is_served(peer_id(2), pool)
+    assert await is_served(peer_id(2), aggregate)
     assert await is_served(cluster.genesis.founder, delta)
-    assert not await is_served(peer_id(2), pool)
+    assert not await is_served(peer_id(2), aggregate)
     assert await is_served(cluster.genesis.founder, delta)
 
 
@@ -145,15 +145,15 @@ async def test_guests_with_slow_uplinks_send_less_and_count_in_every_round(monke
 
     The sealers have too few permits to download from one slow guest after another.
     """
-    monkeypatch.setattr("spikemesh.swarm.roles.guest_queue.MAX_ESTABLISHED_DOWNLOADS", 1)
-    monkeypatch.setattr("spikemesh.swarm.roles.guest_queue.MAX_NEW_DOWNLOADS", 1)
+    monkeypatch.setattr("spikemesh.public.aggregator.queue.MAX_ESTABLISHED_DOWNLOADS", 1)
+    monkeypatch.setattr("spikemesh.public.aggregator.queue.MAX_NEW_DOWNLOADS", 1)
     async with PublicSwarm(gossip=GossipConfig(period_s=30.0), num_chunks=50) as swarm:
         await swarm.add_guests(16)
         fast, slow, *slowest = swarm.guests
         swarm.network.transports[slow.node.id].upload_bytes_per_s = 1e6 / 8
         for guest in slowest:
             swarm.network.transports[guest.node.id].upload_bytes_per_s = 0.5e6 / 8
-        await asyncio.sleep(4 * ROUND_S)  # A first update misses its batch, and three establish a key.
+        await asyncio.sleep(4 * ROUND_S)  # A first update misses its cohort, and three establish a key.
         before = swarm.sealers[0].ledger.records.counts
         await asyncio.sleep(3 * ROUND_S)
         after = swarm.sealers[0].ledger.records.counts
@@ -241,13 +241,13 @@ async def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -
         for misconduct in MISCONDUCTS:
             await swarm.start_node(prepare=misbehave(misconduct))
         swarm.spawn(hold_permit(swarm, swarm.sealers[0].transport.address))
-        await asyncio.wait_for(swarm.seal_after_next_pool(), 3 * ROUND_S)
+        await asyncio.wait_for(swarm.seal_after_next_aggregate(), 3 * ROUND_S)
         assert await asyncio.wait_for(swarm.time_newcomer(), 3 * ROUND_S)
 
         assert swarm.worst_lag_s < ROUND_S / 2
         assert swarm.num_snapshots == 1
         transports = [swarm.network.transports[guest.node.id] for guest in swarm.guests]
         downloads = [transport.received_bytes["blob"] for transport in transports]
-        pool_bytes = estimate_delta_bytes(NUM_PARAMETERS, compute_pool_fraction(NUM_SEALERS))
-        assert max(downloads) < 1.25 * swarm.num_pools * pool_bytes
+        aggregate_bytes = estimate_delta_bytes(NUM_PARAMETERS, compute_aggregate_fraction(NUM_SEALERS))
+        assert max(downloads) < 1.25 * swarm.num_aggregates * aggregate_bytes
         assert sum(transport.sent_bytes["blob"] for transport in transports) > sum(downloads) / 2

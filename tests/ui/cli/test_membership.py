@@ -27,7 +27,7 @@ from spikemesh.swarm.events import Listener
 from spikemesh.swarm.identity import Identity
 from testbed.hang import HANG_S, POLL_S, wait_until
 from testbed.machine import IS_WINDOWS
-from testbed.simulator.fixtures import make_delta, make_entry, make_pool_update, peer_id
+from testbed.simulator.fixtures import make_aggregate_update, make_delta, make_entry, peer_id
 from testbed.volunteers.join import create_fake_run
 from tests.run.admin.group import get_digest
 from tests.run.moderated import (
@@ -177,7 +177,7 @@ def test_budget_is_shown_and_changed_without_a_running_node(tmp_path: Path, text
         assert code == 0 and read_budget() == tokens and out.count("that leaves the run") == 1
 
 
-def test_two_hundred_guests_are_listed_briefly_and_retracted_with_their_pools(
+def test_two_hundred_guests_are_listed_briefly_and_retracted_with_their_aggregates(
     tmp_path: Path, text: Path, run: Run
 ) -> None:
     admin = create_tiny_run(tmp_path / "admin", text, public=True)
@@ -187,7 +187,9 @@ def test_two_hundred_guests_are_listed_briefly_and_retracted_with_their_pools(
     for seq, guests in enumerate([keys[:150], keys[100:]], 1):
         entries = [make_entry(key, seq, name="\x1b[2Jguest", reputation=1.2, is_established=seq == 1) for key in guests]
         with open_stopped_ledger(folder) as ledger:
-            record, delta = make_pool_update(1, seq, entries, delta=make_noise(folder, 1e-4, seq), run_id=ledger.run_id)
+            record, delta = make_aggregate_update(
+                1, seq, entries, delta=make_noise(folder, 1e-4, seq), run_id=ledger.run_id
+            )
             assert ledger.insert([record], {record.body.delta_hash: delta})
 
     def read(command: str, *arguments: str) -> list[str]:

@@ -15,8 +15,8 @@ import pytest
 
 from spikemesh.diloco.rounds.regressions import Regression
 from spikemesh.notices import Code, Notice
+from spikemesh.public.status import AggregatorStatistics, GuestStatistics, ScreenedGuest
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.pooling import GuestStatistics, PoolingStatistics, ScreenedGuest
 from spikemesh.run.monitor.statistics import (
     BucketStatistics,
     DatasetStatistics,
@@ -66,7 +66,7 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
         guest=GuestStatistics(
             num_credited_updates=21, num_credited_tokens=10**9, num_submitted=30, num_unused=9, last_reason="copy"
         ),
-        pooling=PoolingStatistics(
+        aggregator=AggregatorStatistics(
             num_guests=200,
             num_recent=40,
             num_recent_used=36,
@@ -154,7 +154,7 @@ def test_only_guests_that_are_still_refused_are_listed(node: RunFolder, run: Run
         ScreenedGuest(id=AUTHOR, name=name, reputation=1, num_rejected=5, reason="empty", is_current=name == "mallory")
         for name in ("reformed", "mallory")
     )
-    node.write_statistics(msgspec.structs.replace(make_statistics(), pooling=PoolingStatistics(screened=guests)))
+    node.write_statistics(msgspec.structs.replace(make_statistics(), aggregator=AggregatorStatistics(screened=guests)))
     output = run("status", node.path)[1]
     assert "mallory" in output and "reformed" not in output
 

@@ -19,7 +19,7 @@ from playwright.sync_api import Locator, Page, expect
 
 import spikemesh
 from spikemesh.lm.registry import FAMILIES_VARIABLE
-from spikemesh.run.monitor.pooling import GuestStatistics, PoolingStatistics
+from spikemesh.public.status import AggregatorStatistics, GuestStatistics
 from spikemesh.run.monitor.statistics import SettingsChange, ValidationPoint, write_statistics
 from spikemesh.ui.dashboard import serve_dashboard, write_report
 from spikemesh.ui.demo.processes import LocalSwarm
@@ -155,10 +155,10 @@ def test_page_shows_the_sealers_and_warns_without_hiding_the_activity(page: Page
 
 def test_guest_sees_its_credit_and_sealer_its_rounds(page: Page, finished_run: Path, tmp_path: Path) -> None:
     guest = GuestStatistics(num_submitted=3, num_pending=1, num_unused=2, credit_in_s=40.0)
-    pooling = PoolingStatistics(
-        num_pools=7, round_s=300.0, round_left_s=20.0, num_places=5, num_placed=4, num_waiting=3
+    aggregator = AggregatorStatistics(
+        num_aggregates=7, round_s=300.0, round_left_s=20.0, num_slots=5, num_taken_slots=4, num_waiting=3
     )
-    write_statistics(tmp_path, replace(make_statistics(), guest=guest, pooling=pooling))
+    write_statistics(tmp_path, replace(make_statistics(), guest=guest, aggregator=aggregator))
     shutil.copy(finished_run / "members.json", tmp_path)
     with serve_dashboard(tmp_path) as url:
         with folder_lock(tmp_path):
@@ -166,7 +166,7 @@ def test_guest_sees_its_credit_and_sealer_its_rounds(page: Page, finished_run: P
             expect(get_fact(page, "Next credit")).to_contain_text("within 40 s")
             expect(get_fact(page, "Lost or rejected")).to_have_text("2")
             expect(get_fact(page, "Round")).to_have_text("5 min ends in 20 s")
-            expect(get_fact(page, "Pools published")).to_have_text("7")
+            expect(get_fact(page, "Aggregates published")).to_have_text("7")
             expect(get_fact(page, "Places taken")).to_have_text("4 of 5 3 waiting")
             assert page.locator("#members td").nth(6).inner_text() == "\N{EN DASH}", "it may have lost updates"
             labels = page.locator("dt").all_inner_texts()

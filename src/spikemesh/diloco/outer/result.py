@@ -30,7 +30,8 @@ class Participation(NamedTuple):
     """How many workers train, and how far they got ahead while this node trained one round.
 
     Attributes:
-        num_workers: The number of workers that have published recently, including this one and the guests in pools.
+        num_workers: The number of workers that have published recently, including this one and the guests in
+            aggregates.
         staleness: The number of extra rounds that the average active worker finished during this node's round. It is 0
             if they published at most one update each, and 2 if they published three each. The average is rounded
             down, so that timing jitter does not count as staleness.

@@ -33,11 +33,11 @@ from weakref import ref
 from blake3 import blake3
 
 from spikemesh.diloco.outer.result import Participation, RoundResult
-from spikemesh.diloco.rounds.guest import DelayMeter, GuestTimer
 from spikemesh.diloco.rounds.participation import Activity, classify_guests, count_activity, estimate_participation
 from spikemesh.diloco.rounds.saved_state import SavedStates, open_state
 from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
 from spikemesh.notices import Code, Notice
+from spikemesh.public.guest.rounds import DelayMeter, GuestTimer
 from spikemesh.run.folder import OPTIMIZER
 from spikemesh.run.pause import find_role_pause
 from spikemesh.swarm.codec import Tensors, sign_record
@@ -226,7 +226,7 @@ class RoundManager:
         self._seq = records.find_max_seq(own_id)
         submitted = self._ledger.outbox.newest
         if submitted is not None and submitted.body.signer == own_id and submitted.body.seq >= self._seq:
-            # A guest's newest updates may be in no pool, and their numbers must not be used again.
+            # A guest's newest updates may be in no aggregate, and their numbers must not be used again.
             self._seq = submitted.body.seq
             if submitted.body.rollback_id == self.rollback_id:
                 self.num_completed = submitted.body.round
@@ -391,7 +391,7 @@ class RoundManager:
 
         def is_from_copy(record: Record) -> bool:
             body = record.body
-            is_own_key = body.signer == self._node.id and body.pool is None
+            is_own_key = body.signer == self._node.id and body.aggregate is None
             is_new = body.seq >= first_seq and body.time_s > self._start_time_s
             return is_own_key and is_new and record.id not in self._published
 

@@ -2,7 +2,7 @@
 
 `RoundManager` does this at the end of each round, because an update's weight falls with the number of workers. Anybody
 can create keys, and could thus shrink everyone's updates. A key therefore counts only if it is a member, or if a sealer
-has used its update in a pool. See docs/design/weighting.md.
+has used its update in an aggregate. See docs/design/weighting.md.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from spikemesh.swarm.crdt import RecordSet
 MIN_COUNTED_NEW_GUESTS = 16
 """Guests who are not established count as at most this many workers, or as many as all other workers if that is more.
 
-A sealer limits their part of its pools only while established guests are active. Without any, a flood of new keys whose
-noise passes screening by chance could shrink the members' updates to nothing.
+A sealer limits their part of its aggregates only while established guests are active. Without any, a flood of new keys
+whose noise passes screening by chance could shrink the members' updates to nothing.
 """
 
 MAX_COUNTED_GUEST_UPDATES = 10
@@ -34,8 +34,8 @@ class Guests(NamedTuple):
     Attributes:
         established: The guests who are established.
         new: All other guests.
-        recent: The guests in the newest pools. They are active even if those pools are older than two rounds, because
-            a fast member may finish several rounds between two pools of a large model.
+        recent: The guests in the newest aggregates. They are active even if those aggregates are older than two rounds,
+            because a fast member may finish several rounds between two aggregates of a large model.
     """
 
     established: Set[bytes] = frozenset()
@@ -53,7 +53,7 @@ def count_activity(records: RecordSet) -> Activity:
 
 
 def classify_guests(records: RecordSet) -> Guests:
-    """Return the guests that the pools in `records` list, apart from those who have since become members."""
+    """Return the guests that the aggregates in `records` list, apart from those who have since become members."""
     if not records.guests:
         return NO_GUESTS
     keys = {key for key in records.guests if not records.is_member(key)}

@@ -284,7 +284,7 @@ class Worker:
         )
 
     def _count_other_tokens(self) -> int:
-        """Return the run's tokens without this worker's. A guest's arrive in a pool, during its next round."""
+        """Return the run's tokens without this worker's. A guest's arrive in an aggregate, during its next round."""
         records = self.rounds.newest_records
         return records.num_tokens - records.count_credit(self._node.id).num_tokens
 

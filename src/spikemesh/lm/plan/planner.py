@@ -6,7 +6,7 @@ workers, while its training time hardly does. The three work in parallel, so the
 All workers are assumed to be alike and always online.
 
 In a public run the workers are guests, and a round lasts a set time. In it, a guest sends one update, and downloads and
-merges one pool of each sealer, whatever the number of guests. `sealer.py` estimates the sealers' side.
+merges one aggregate of each sealer, whatever the number of guests. `sealer.py` estimates the sealers' side.
 
 A plan counts tokens, which is not the same as progress. `speedups.py` has what is known about that.
 
@@ -27,18 +27,18 @@ import numpy as np
 
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.lm.data.estimate import DatasetEstimate
-from spikemesh.lm.plan.sealer import SealerPlan, plan_sealer
+from spikemesh.lm.plan.aggregator import AggregatorPlan, plan_aggregator
 from spikemesh.lm.plan.size import SizeEstimate, estimate_footprint, estimate_size
 from spikemesh.lm.plan.speedups import count_needed_rounds, count_useful_workers
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.train.config import SMALL_MODEL_PARAMETERS
+from spikemesh.public.aggregator.traffic import HOME_LINK, PROTOCOL_OVERHEAD, Link
+from spikemesh.public.limits import compute_max_update_tokens
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import MAX_HOST_BYTES, VALUE_BYTES, Footprint
 from spikemesh.run.costs.usage import DAY_S
 from spikemesh.swarm.codec import max_delta_bytes
-from spikemesh.swarm.pooling.limits import compute_max_update_tokens
-from spikemesh.swarm.pooling.link import HOME_LINK, PROTOCOL_OVERHEAD, Link
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
 
 PASS_S_PER_PARAMETER = 25e-9
@@ -81,7 +81,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         tokens_per_s: Each worker's measured training speed. None uses a rule of thumb.
         keep_gb: Each node's disk budget for updates.
         restore_gb: Each node's disk budget for restore points, which are copies of older models.
-        is_public: Whether the workers are guests, whose updates the sealers pool.
+        is_public: Whether the workers are guests, whose updates the sealers aggregate.
         num_sealers: The number of sealers of a public run.
         link: The connection of each sealer.
     """
@@ -140,7 +140,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `plan_run`. Sizes and traffic are those of one node."""
 
     scenario: Scenario
-    """Its workers leave out the guests that would wait for a place."""
+    """Its workers leave out the guests that would wait for a slot."""
     size: SizeEstimate
     """The model's size, and the memory that each kind of node needs."""
     disk_bytes: int
@@ -152,7 +152,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     update_bytes: int
     """The size of a worker's update."""
     traffic_bytes: int
-    """The updates or pools that a node downloads per round. It uploads about as much, including its own update."""
+    """The updates or aggregates that a node downloads per round. It uploads about as much, including its own update."""
     data_traffic_bytes: int
     """What a worker downloads of the dataset per round."""
     join_bytes: int
@@ -175,10 +175,10 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     repeated_fraction: float | None
     """The expected fraction of that text which some worker has read before. None if the dataset is unknown."""
     timing: Timing
-    sealers: SealerPlan | None
+    sealers: AggregatorPlan | None
     """The costs of each sealer of a public run."""
     num_waiting: int
-    """The number of guests beyond the sealers' places."""
+    """The number of guests beyond the sealers' slots."""
     inputs: tuple[Input, ...]
 
 
@@ -187,7 +187,7 @@ class _Round(NamedTuple):
 
     Attributes:
         num_tokens: The tokens of one worker.
-        footprint: Its `topk_fraction` and `update_bytes` describe one update, or in a public run one pool.
+        footprint: Its `topk_fraction` and `update_bytes` describe one update, or in a public run one aggregate.
         num_published: The number of these in the whole run.
         num_received: The number that one worker downloads.
         fixed_s: The length of a guest's round. A member's round lasts as long as its work takes.
@@ -218,10 +218,10 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     sealers = None
     num_waiting = 0
     if scenario.is_public:
-        sealers = plan_sealer(
+        sealers = plan_aggregator(
             preset, scenario.num_sealers, num_guests=num_workers, tokens_per_s=speed.value, link=scenario.link
         )
-        num_waiting = max(0, num_workers - sealers.num_places)
+        num_waiting = max(0, num_workers - sealers.num_slots)
         num_workers -= num_waiting
         scenario = msgspec.structs.replace(scenario, num_workers=num_workers)
         each_round = _plan_guest_round(preset, sealers, num_guests=num_workers, tokens_per_s=speed.value)
@@ -283,21 +283,23 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     )
 
 
-def _plan_guest_round(preset: Preset, sealers: SealerPlan, *, num_guests: int, tokens_per_s: float) -> _Round:
+def _plan_guest_round(preset: Preset, sealers: AggregatorPlan, *, num_guests: int, tokens_per_s: float) -> _Round:
     """Estimate a guest's round, in which it trains on as many tokens as it can and may."""
-    pool = estimate_footprint(preset).as_pool(sealers.num_sealers)
-    num_pools = min(sealers.num_sealers, num_guests)  # A sealer without guests publishes nothing.
-    steps_s = sealers.round_s - _estimate_copying_s(pool.num_parameters, num_pools)
+    aggregate = estimate_footprint(preset).as_aggregate(sealers.num_sealers)
+    num_aggregates = min(sealers.num_sealers, num_guests)  # A sealer without guests publishes nothing.
+    steps_s = sealers.round_s - _estimate_copying_s(aggregate.num_parameters, num_aggregates)
     possible_tokens = math.ceil(steps_s * tokens_per_s)
     max_tokens = compute_max_update_tokens(
-        pool.num_parameters,
+        aggregate.num_parameters,
         round_s=sealers.round_s,
         budget_tokens=preset.train.budget_tokens,
         round_tokens=preset.train.round_tokens,
     )
     num_tokens = min(possible_tokens, max_tokens)
     round_s = sealers.slowdown * sealers.round_s
-    return _Round(num_tokens, pool, num_pools, num_pools, round_s, is_capped=num_tokens < possible_tokens)
+    return _Round(
+        num_tokens, aggregate, num_aggregates, num_aggregates, round_s, is_capped=num_tokens < possible_tokens
+    )
 
 
 def _find_token_size(preset: Preset) -> Input:
@@ -363,7 +365,7 @@ def _estimate_timing(
     }
     max_workers: dict[Resource, int] = {}
     if each_round.fixed_s is not None:
-        # A guest that cannot keep up with the pools pauses, and a sealer without updates publishes nothing.
+        # A guest that cannot keep up with the aggregates pauses, and a sealer without updates publishes nothing.
         round_s = max(each_round.fixed_s, busy_s["network"], busy_s["merging"])
         busy_s["training"] = steps_s + _estimate_copying_s(num_parameters, each_round.num_received)
     else:

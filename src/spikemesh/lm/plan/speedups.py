@@ -40,7 +40,7 @@ MEASURED_SPEEDUPS = (
     Speedup("guest", 32, 240, "spiking", 14.5),
     Speedup("guest", 32, 240, "transformer", 12.0),
 )
-"""The guests' pools arrived a quarter of a round after their round had ended."""
+"""The guests' aggregates arrived a quarter of a round after their round had ended."""
 
 LATE_SPEEDUP = Speedup("guest", 64, 20, "spiking", 3.0)
 """Here they arrived after a whole round, as they would in a large swarm."""

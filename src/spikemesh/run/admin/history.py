@@ -27,8 +27,8 @@ from spikemesh.run.merged_weights import (
     read_stored_delta,
 )
 from spikemesh.run.model_functions import ModelFunctions
-from spikemesh.swarm.crdt import WEIGHT_ONE, PoolEntry, Record, RecordSet, Roster, Update
-from spikemesh.swarm.crdt.records import FULL_SHARE, derive_pool_key
+from spikemesh.swarm.crdt import WEIGHT_ONE, AggregateEntry, Record, RecordSet, Roster, Update
+from spikemesh.swarm.crdt.records import FULL_SHARE, derive_aggregate_key
 from spikemesh.swarm.crdt.tallies import RemovalReason
 from spikemesh.utils.progress import SILENT, Progress
 
@@ -43,13 +43,13 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         id: The update's id as 64 hex digits. Commands accept the first few digits.
-        worker: The key of the node that trained the update, or of the sealer if the update is a pool.
+        worker: The key of the node that trained the update, or of the sealer if the update is an aggregate.
         name: That node's display name, which it chose itself.
         invite: The name of that node's invite, or "" if it has none.
-        guests: If the update is a pool, the guests whose updates it adds up. Otherwise None.
+        guests: If the update is an aggregate, the guests whose updates it adds up. Otherwise None.
         state: "merged" if the update is part of the model, and otherwise "retracted" or "rolled back".
         time_s: Unix time of signing, by the signer's clock.
-        round: The worker's training round, by its own count, or the number of a sealer's pool.
+        round: The worker's training round, by its own count, or the number of a sealer's aggregate.
         weight: The factor by which the update's delta is multiplied. After a partition, it includes the share of the
             update's branch.
         share: That share, from 0 to 1. With 0, the update's side of a partition has lost, and it does not count.
@@ -85,13 +85,13 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         name: The node's display name, which it chose itself.
         invite: The name of the invite that it last used, or "".
         role: "sealer", "member", "guest", "banned", or "revoked" if its invite is revoked.
-        num_updates: The number of its updates that are part of the model, including those in pools.
+        num_updates: The number of its updates that are part of the model, including those in aggregates.
         num_tokens: The number of tokens that it reports for these updates.
         num_removed: The number of its updates that were retracted or rolled back.
-        num_unused: For a guest, how many of its updates were lost or rejected before the last one in a pool.
-        last_time_s: Unix time of its last update, or else of its last pool, if any.
-        reputation: For a guest, the moving average of its updates' scores, as the newest pool that lists it reports.
-            It is near 0 for noise.
+        num_unused: For a guest, how many of its updates were lost or rejected before the last one in an aggregate.
+        last_time_s: Unix time of its last update, or else of its last aggregate, if any.
+        reputation: For a guest, the moving average of its updates' scores, as the newest aggregate that lists it
+            reports. It is near 0 for noise.
         standing: For a guest, whether its reputation frees it from the limits on new keys.
     """
 
@@ -141,7 +141,9 @@ def list_members(records: RecordSet) -> tuple[Member, ...]:
     guests = (*tallies.guests, *records.guests)
     keys = dict.fromkeys((*sorted(roster.admitted), *sorted(roster.banned), *publishers, *guests))
     once_established = {key for key, tally in tallies.guests.items() if tally.was_established}
-    once_established.update(entry.key for update in unsealed for entry in update.pool or () if entry.is_established)
+    once_established.update(
+        entry.key for update in unsealed for entry in update.aggregate or () if entry.is_established
+    )
     members = (_describe_member(records, key, was_established=key in once_established) for key in keys)
     return tuple(sorted(members, key=lambda member: -member.num_updates))
 
@@ -151,7 +153,7 @@ def _describe_member(records: RecordSet, key: bytes, *, was_established: bool) -
     last = records.get_latest(key)
     if last is None and tallies:  # All of its updates were removed.
         last = tallies[0].latest
-    signed = last or records.get_latest(derive_pool_key(key))  # A sealer that does not train has only pools.
+    signed = last or records.get_latest(derive_aggregate_key(key))  # A sealer that does not train has only aggregates.
     credit = records.count_credit(key)
     entry = None if last is None else last.find_entry(key)
     return Member(
@@ -169,7 +171,7 @@ def _describe_member(records: RecordSet, key: bytes, *, was_established: bool) -
     )
 
 
-def _find_standing(entry: PoolEntry, *, was_established: bool) -> Standing:
+def _find_standing(entry: AggregateEntry, *, was_established: bool) -> Standing:
     if entry.is_established:
         return "established"
     return "no longer established" if was_established else "new"
@@ -182,7 +184,7 @@ def _find_role(roster: Roster, key: bytes, last: Update | None) -> MemberRole:
         return "sealer"
     if roster.is_member(key, None if last is None else last.proof):
         return "member"
-    if last is not None and last.pool is not None:
+    if last is not None and last.aggregate is not None:
         return "guest"
     return "revoked"
 
@@ -236,16 +238,16 @@ def _describe_update(roster: Roster, record: Record, removal: RemovalReason | No
     loss_source: Literal["worker", "sealer"] | None
     if body.loss_change is None:
         loss_source = None
-    elif body.pool is None:
+    elif body.aggregate is None:
         loss_source = "worker"
-    else:  # The sealer has measured the change before it published the pool.
+    else:  # The sealer has measured the change before it published the aggregate.
         loss_source = "sealer"
     return LogEntry(
         id=record.id.hex(),
         worker=body.signer.hex(),
         name=body.name,
         invite=_get_invite_name(roster, body),
-        guests=None if body.pool is None else list_guest_work([body]),
+        guests=None if body.aggregate is None else list_guest_work([body]),
         state=removal or "merged",
         time_s=body.time_s,
         round=body.round,

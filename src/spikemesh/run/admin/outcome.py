@@ -18,19 +18,21 @@ from spikemesh.run.monitor.steering import iter_changes
 from spikemesh.swarm.crdt import Record, RecordSet, Update
 from spikemesh.swarm.crdt.credit import add_up_credit
 
-Risk = Literal["outdated", "unseen members", "later training", "pooled work", "higher costs", "higher rate", "dataset"]
+Risk = Literal[
+    "outdated", "unseen members", "later training", "aggregated work", "higher costs", "higher rate", "dataset"
+]
 
 MAX_SAFE_RATE_FACTOR = 4.0
 """A steeper rise of the learning rate is more often a typo than intended."""
 
 
 class GuestWork(msgspec.Struct, frozen=True, kw_only=True):
-    """What one guest has contributed to one or more pools, which are the sums that sealers publish for their guests.
+    """What one guest has contributed to one or more aggregates, which are the sums that sealers publish for their guests.
 
     Attributes:
         key: The guest's public key as 64 hex digits.
         name: Its display name, which it chose itself.
-        num_updates: The number of its updates in those pools.
+        num_updates: The number of its updates in those aggregates.
         num_tokens: The number of tokens that it reports for these updates.
     """
 
@@ -55,11 +57,13 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         num_reached_members: The number of buckets and members that responded, without those that the command removes.
         is_behind: Whether this node stopped waiting for them before it had caught up.
         newest_update_s: The Unix time at which the newest update that this node knew was signed, if there is one.
-        num_updates: The number of updates in the model afterward. Like the other counts, it includes those in pools.
-        removed_updates: The ids of the updates and pools that the command removed from the model.
+        num_updates: The number of updates in the model afterward. Like the other counts, it includes those in
+            aggregates.
+        removed_updates: The ids of the updates and aggregates that the command removed from the model.
         num_removed_updates: The number of updates in them.
         num_removed_tokens: The number of tokens that these updates were trained on.
-        removed_guests: The guests whose work is in the pools among these updates, those with the most tokens first.
+        removed_guests: The guests whose work is in the aggregates among these updates, those with the most tokens
+            first.
         num_restored_updates: The number of updates that count again, because a restore point has them.
         restore_point: The file name of the restore point that the command returned to, if any.
         to_initial_weights: Whether it returned to the initial weights, for lack of a restore point from before a
@@ -73,7 +77,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         kept_keys: The keys that stay members although it revoked their invite.
         sealers: The keys of all sealers afterward.
         unseen_sealers: Those of them, except the founder, that have never published. Their invites are unknown.
-        unknown_sealers: Those of these that have no pool either, and are not this node or a member among its peers.
+        unknown_sealers: Those of these that have no aggregate either, and are not this node or a member among its
+            peers.
         added_sealers: The sealers that it named.
         removed_sealers: The sealers that it removed.
         removes_own_sealer: Whether this node is one of them.
@@ -160,8 +165,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
                 "training that this node has not seen may be discarded, if no other sealer can seal it again"
             )
         if not self.is_rollback and any(guest.key not in self.excluded_keys for guest in self.removed_guests):
-            risks["pooled work"] = (
-                "a pool can only be removed as a whole, so every guest in it loses that work and its credit"
+            risks["aggregated work"] = (
+                "an aggregate can only be removed as a whole, so every guest in it loses that work and its credit"
             )
         if self.rate_factor > MAX_SAFE_RATE_FACTOR:
             risks["higher rate"] = f"this is {self.rate_factor:.0f} times the current rate, so training may diverge"
@@ -224,12 +229,12 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
 
 
 def list_guest_work(updates: Sequence[Update]) -> tuple[GuestWork, ...]:
-    """Return what each guest has contributed to the pools among `updates`, those with the most tokens first."""
-    pools = [update for update in updates if update.pool is not None]
-    names = {entry.key: entry.name for pool in pools for entry in pool.pool or ()}
+    """Return what each guest has contributed to the aggregates among `updates`, those with the most tokens first."""
+    aggregates = [update for update in updates if update.aggregate is not None]
+    names = {entry.key: entry.name for aggregate in aggregates for entry in aggregate.aggregate or ()}
     guests = (
         GuestWork(key=key.hex(), name=names[key], num_updates=credit.num_updates, num_tokens=credit.num_tokens)
-        for key, credit in add_up_credit(pools).items()
+        for key, credit in add_up_credit(aggregates).items()
     )
     return tuple(sorted(guests, key=lambda guest: (-guest.num_tokens, guest.key)))
 

@@ -35,7 +35,7 @@ from spikemesh.run.restore.validation import validate_point
 from spikemesh.swarm.codec import compute_run_id
 from spikemesh.swarm.crdt import Genesis, Rank, RecordSet, Roster, iter_terms
 from spikemesh.swarm.crdt.moderation import Action, BanInvite, BanKey, decide
-from spikemesh.swarm.crdt.records import derive_pool_key
+from spikemesh.swarm.crdt.records import derive_aggregate_key
 from spikemesh.swarm.ledger.pins import WrongSum
 from spikemesh.swarm.roles.admin import check_reset, make_beyond_archive_error, make_draft
 from spikemesh.swarm.store import get_blob_path
@@ -138,7 +138,7 @@ def _list_unknown_sealers(folder: RunFolder, records: RecordSet, preview: Outcom
     """Return the sealers whose keys may be typing errors, because nothing shows that a node has them."""
     known = {folder.read_node_id(), *folder.read_peer_proofs()}
     keys = map(bytes.fromhex, preview.unseen_sealers)
-    return tuple(key.hex() for key in keys if key not in known and not records.get_latest(derive_pool_key(key)))
+    return tuple(key.hex() for key in keys if key not in known and not records.get_latest(derive_aggregate_key(key)))
 
 
 def _list_unpublished_keys(folder: RunFolder, before: RecordSet, after: RecordSet, preview: Outcome) -> tuple[str, ...]:
@@ -155,14 +155,14 @@ def add_context(outcome: Outcome, command: Command, reply: Reply) -> Outcome:
     """Add where the command returns to, whom the node has reached, and what it knew about the sum."""
     wrong = reply.sum_check.wrong
     own_key = reply.peers[0].id.hex()
-    other_sealers = set(outcome.sealers) - {own_key}
+    other_aggregators = set(outcome.sealers) - {own_key}
     # A peer that the command throws out may have hidden what it knows.
     reached = {key.hex() for key in reply.reached_members}.difference(outcome.excluded_keys, outcome.removed_sealers)
     return replace(
         outcome,
         num_reached=reply.outcome.num_reached,
-        num_other_sealers=len(other_sealers),
-        num_reached_sealers=len(reached & other_sealers),
+        num_other_sealers=len(other_aggregators),
+        num_reached_sealers=len(reached & other_aggregators),
         num_reached_members=len(reached) + reply.num_reached_buckets,
         is_behind=reply.is_behind,
         removes_own_sealer=own_key in outcome.removed_sealers,

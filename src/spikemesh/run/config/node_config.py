@@ -20,6 +20,7 @@ import tomli_w
 from msgspec import Meta, field
 
 from spikemesh.errors import DataError, StoreError, TransportError, advise_upgrade
+from spikemesh.public.aggregator.traffic import FAST_LINK, HOME_LINK, Link, parse_link
 from spikemesh.run.config.parsing import (
     check_bind,
     check_name,
@@ -32,7 +33,6 @@ from spikemesh.run.config.parsing import (
 )
 from spikemesh.swarm.clock import NICENESS
 from spikemesh.swarm.codec import Ticket
-from spikemesh.swarm.pooling.link import FAST_LINK, HOME_LINK, Link, parse_link
 from spikemesh.swarm.transport.rate_limit import check_max_mbit
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.hub import REPO_ID, format_location, is_remote_dataset

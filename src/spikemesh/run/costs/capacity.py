@@ -7,7 +7,7 @@ At its peak, the folder has
 
     initial weights + (sealed + live copies) * snapshot + merged weights + 2 * training state + updates in the budget
 
-A sealer of a public run also has temporary files for its guests' updates and its remainder (`check_pooling`).
+A sealer of a public run also has temporary files for its guests' updates and its remainder (`check_aggregation`).
 `check_new_run` and `check_join` compare that with the free space before a node starts. What training itself needs
 depends on the model, so the caller passes those sizes. The coefficients are compared with real processes by
 `python -m benchmarks billion`.
@@ -28,14 +28,14 @@ from msgspec import Meta
 
 from spikemesh.errors import InsufficientMemory, InvalidData, StoreFull
 from spikemesh.notices import Code, Notice, log_notice
+from spikemesh.public.limits import SCRATCH_BYTES_PER_PARAMETER, compute_aggregate_fraction, estimate_delta_bytes
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.restore.file import compute_max_sum_bytes
 from spikemesh.run.restore.points import FOLDER_NAME, Budget
 from spikemesh.swarm.codec import Selection, max_delta_bytes
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
-from spikemesh.swarm.crdt.records import MAX_POOL_ENTRIES
+from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
-from spikemesh.swarm.pooling.limits import SCRATCH_BYTES_PER_PARAMETER, compute_pool_fraction, estimate_delta_bytes
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
@@ -52,8 +52,8 @@ LIVE_COPIES = 2
 """The live accumulator before and after a merge."""
 STATE_COPIES = 2
 """A worker deletes its old training state only after it has saved the new one."""
-POOLING_COPIES = 2
-"""While a sealer closes a batch of guests' updates, it collects the next batch."""
+AGGREGATION_COPIES = 2
+"""While a sealer closes a cohort of guests' updates, it collects the next cohort."""
 DOWNLOAD_COPIES = 3
 """While the initial weights are downloaded, the disk holds their parts, the assembled file and the stored blob."""
 
@@ -66,7 +66,7 @@ MIRROR_COPIES = 2
 """A GPU worker has two copies in main memory: the weights being published, and the changes that the model lacks."""
 
 TYPICAL_SEALERS = 3
-"""A new node does not know how many sealers a public run has. That sets the size of a pool."""
+"""A new node does not know how many sealers a public run has. That sets the size of an aggregate."""
 
 DATA_FOLDERS = "blobs", "pieces", "optimizer", FOLDER_NAME
 """The parts of a node's folder that grow with the model."""
@@ -84,7 +84,7 @@ class Footprint:
 
     Attributes:
         num_parameters: The model's trainable parameters.
-        topk_fraction: The fraction of them that one update changes, or in a public run one pool.
+        topk_fraction: The fraction of them that one update changes, or in a public run one aggregate.
         state_bytes: The size of one saved training state, or None for a node that does not train.
     """
 
@@ -107,9 +107,9 @@ class Footprint:
         """The size of a guest's update, which has the sign of every change. A guest with a slow uplink sends less."""
         return Selection().count_bytes(self.num_parameters)
 
-    def as_pool(self, num_sealers: int) -> Footprint:
-        """Return the footprint in a public run, whose nodes store and send the pools of `num_sealers` as updates."""
-        return replace(self, topk_fraction=compute_pool_fraction(num_sealers))
+    def as_aggregate(self, num_sealers: int) -> Footprint:
+        """Return the footprint in a public run, whose nodes store and send the aggregates of `num_sealers` as updates."""
+        return replace(self, topk_fraction=compute_aggregate_fraction(num_sealers))
 
     def get_budget_bytes(self, keep_gb: float) -> int:
         """Return the total size of the updates that a node with the option `keep-gb` stores."""
@@ -126,11 +126,13 @@ class Footprint:
         records_bytes = min(RECORD_BYTES * num_updates, budget.max_records_bytes)
         return round(budget.max_points * (self.estimate_snapshot_bytes(num_updates) + records_bytes))
 
-    def estimate_pooling_bytes(self, batch_updates: int = MAX_POOL_ENTRIES, num_sealers: int = TYPICAL_SEALERS) -> int:
-        """Estimate the peak size of the temporary files with which a sealer pools batches of this many updates."""
+    def estimate_aggregation_bytes(
+        self, cohort_updates: int = MAX_AGGREGATE_ENTRIES, num_sealers: int = TYPICAL_SEALERS
+    ) -> int:
+        """Estimate the peak size of the temporary files with which a sealer aggregates cohorts of this many updates."""
         vectors_bytes = SCRATCH_BYTES_PER_PARAMETER * self.num_parameters
-        batches_bytes = POOLING_COPIES * batch_updates * self.guest_update_bytes
-        return vectors_bytes + batches_bytes + self.as_pool(num_sealers).update_bytes
+        cohorts_bytes = AGGREGATION_COPIES * cohort_updates * self.guest_update_bytes
+        return vectors_bytes + cohorts_bytes + self.as_aggregate(num_sealers).update_bytes
 
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
         """Estimate the peak size of the node's folder, without restore points. Updates count only with `keep_gb`."""
@@ -218,7 +220,7 @@ def read_footprint(genesis: Genesis, state_bytes: int | None = None) -> Footprin
     """Return the footprint of a node of this run. `state_bytes` is None if it does not train."""
     settings = read_update_settings(genesis)
     footprint = Footprint(genesis.num_coordinates, settings.topk_fraction, state_bytes)
-    return footprint.as_pool(TYPICAL_SEALERS) if genesis.is_public else footprint
+    return footprint.as_aggregate(TYPICAL_SEALERS) if genesis.is_public else footprint
 
 
 def check_join(
@@ -250,10 +252,10 @@ def check_join(
         )
 
 
-def check_pooling(folder: Path, genesis: Genesis, *, config: NodeConfig) -> Notice | None:
-    """Return a warning if the disk of a public run's sealer could not also hold full batches of guests' updates."""
+def check_aggregation(folder: Path, genesis: Genesis, *, config: NodeConfig) -> Notice | None:
+    """Return a warning if the disk of a public run's sealer could not also hold full cohorts of guests' updates."""
     footprint = read_footprint(genesis)
-    needed_bytes = footprint.estimate_folder_bytes(keep_gb=config.keep_gb) + footprint.estimate_pooling_bytes()
+    needed_bytes = footprint.estimate_folder_bytes(keep_gb=config.keep_gb) + footprint.estimate_aggregation_bytes()
     usable_bytes = _get_usable_bytes(folder)
     if needed_bytes <= usable_bytes:
         return None

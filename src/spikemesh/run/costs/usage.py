@@ -2,7 +2,7 @@
 
 The sizes come from `capacity`. The traffic also depends on how fast the workers train and on how many there are, which
 a new node does not know. So the statement names the speed that it assumes, and gives a private run's traffic for each
-worker. In a public run, each sealer publishes one pool per round, however many guests there are.
+worker. In a public run, each sealer publishes one aggregate per round, however many guests there are.
 
 No figure depends on the budget, so the admin can extend a run without asking anybody (see `consent`).
 """
@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from spikemesh.notices import Code, Notice
+from spikemesh.public.aggregator.traffic import PROTOCOL_OVERHEAD
+from spikemesh.public.limits import compute_round_s
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import (
     FOLLOWER_PROCESS_BYTES,
@@ -24,8 +26,6 @@ from spikemesh.run.costs.capacity import (
     read_update_settings,
 )
 from spikemesh.swarm.crdt import Roster
-from spikemesh.swarm.pooling.limits import compute_round_s
-from spikemesh.swarm.pooling.link import PROTOCOL_OVERHEAD
 from spikemesh.utils.units import format_bytes, format_count, format_duration
 
 DAY_S = 86_400
@@ -120,8 +120,10 @@ def estimate_costs(roster: Roster, config: NodeConfig, training: TrainingUsage |
     upload_bytes = GOSSIP_BYTES_PER_DAY
     if genesis.is_public:
         num_sealers = max(1, len(roster.sealers))
-        num_pools = num_sealers * DAY_S / compute_round_s(roster)
-        upload_bytes += round((1 + PROTOCOL_OVERHEAD) * num_pools * footprint.as_pool(num_sealers).update_bytes)
+        num_aggregates = num_sealers * DAY_S / compute_round_s(roster)
+        upload_bytes += round(
+            (1 + PROTOCOL_OVERHEAD) * num_aggregates * footprint.as_aggregate(num_sealers).update_bytes
+        )
     else:
         upload_bytes += member_bytes
     return Costs(

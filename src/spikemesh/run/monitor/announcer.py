@@ -31,7 +31,7 @@ SUMMARIES = frozenset(
         Code.FILES_LOST,
         Code.NO_PEERS_REACHABLE,
         Code.PEERS_DIVERGED,
-        Code.POOLING_PAUSED,
+        Code.AGGREGATION_PAUSED,
         Code.RELAY_UNREACHABLE,
         Code.UPDATE_NOT_MERGED,
     }
@@ -147,7 +147,7 @@ class Announcer:
         if self._role == "sealer" and stats.role != "sealer":
             yield Notice.warning(Code.SEALER_ROLE_LOST, "this node is no longer a sealer")
         elif self._role not in (None, "sealer") and stats.role == "sealer":
-            needs_text = stats.pooling is not None
+            needs_text = stats.aggregator is not None
             hint = "If its dataset differs from the run's, give it text to screen guests' updates on (--eval-data)."
             yield Notice.warning(
                 Code.SEALER_ROLE_GAINED,

@@ -28,7 +28,7 @@ def audit(records: RecordSet) -> Iterator[AuditFinding]:
         yield from _find_lost_removals(records)
         yield from _find_remaining_sealers(records)
     yield from _find_late_updates(records)
-    yield from _find_late_pools(records)
+    yield from _find_late_aggregates(records)
 
 
 def _find_lost_removals(records: RecordSet) -> Iterator[AuditFinding]:
@@ -60,7 +60,7 @@ def _find_late_updates(records: RecordSet) -> Iterator[AuditFinding]:
     # A tally is the manifest's summary of one worker's sealed updates.
     for key, tally in records.manifest.tallies.workers.items():
         update = tally.latest
-        if update.pool is not None or roster.is_member(key, update.proof) or not tally.num_updates:
+        if update.aggregate is not None or roster.is_member(key, update.proof) or not tally.num_updates:
             continue
 
         for ban in bans:
@@ -73,8 +73,8 @@ def _find_late_updates(records: RecordSet) -> Iterator[AuditFinding]:
                 break
 
 
-def _find_late_pools(records: RecordSet) -> Iterator[AuditFinding]:
-    """Yield the banned guests whose last sealed pool the admin had not seen. A ban does not keep a pool out."""
+def _find_late_aggregates(records: RecordSet) -> Iterator[AuditFinding]:
+    """Yield the banned guests whose last sealed aggregate the admin had not seen. A ban does not keep an aggregate out."""
     roster = records.roster
     for key in sorted(roster.banned):
         tally = records.manifest.tallies.guests.get(key)

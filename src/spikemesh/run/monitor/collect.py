@@ -15,7 +15,8 @@ from collections.abc import Mapping
 from itertools import islice
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.run.monitor.pooling import GuestStatistics, PoolingStatistics, ScreenedGuest
+from spikemesh.public.aggregator.schedule import get_round_s
+from spikemesh.public.status import AggregatorStatistics, GuestStatistics, ScreenedGuest
 from spikemesh.run.monitor.statistics import (
     BucketStatistics,
     NodeStatistics,
@@ -25,11 +26,10 @@ from spikemesh.run.monitor.statistics import (
 )
 from spikemesh.run.monitor.steering import list_changes
 from spikemesh.swarm.codec import Rejection
-from spikemesh.swarm.crdt import derive_pool_key
+from spikemesh.swarm.crdt import derive_aggregate_key
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.roles.schedule import get_round_s
 from spikemesh.swarm.sync.bucket.backend import BucketBackend
 from spikemesh.swarm.sync.peers import Peer
 from spikemesh.swarm.transport import Route
@@ -73,9 +73,9 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
     settled = [record for record in records.unsealed.values() if record.id not in records.waiting]
     shares = [record.share for record in settled]
     own_shares = [record.share for record in settled if record.body.worker == node.id]
-    num_pools = sum(tally.num_updates for tally in tallies if tally.latest.pool is not None)
-    num_pools += sum(record.body.pool is not None for record in records.unsealed.values())
-    num_published = records.num_visible - num_pools
+    num_aggregates = sum(tally.num_updates for tally in tallies if tally.latest.aggregate is not None)
+    num_aggregates += sum(record.body.aggregate is not None for record in records.unsealed.values())
+    num_published = records.num_visible - num_aggregates
     return NodeStatistics(
         time_s=time.time(),
         id=node.id.hex(),
@@ -88,8 +88,8 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_parameters=node.ledger.num_coordinates,
         num_records=len(records),
         num_updates=records.num_visible,
-        num_pools=num_pools,
-        num_pooled_updates=records.num_trained_updates - num_published,
+        num_aggregates=num_aggregates,
+        num_aggregated_updates=records.num_trained_updates - num_published,
         num_own_updates=records.counts.get(node.id, 0),
         num_own_tokens=records.count_credit(node.id).num_tokens,
         num_tokens=records.num_tokens,
@@ -121,7 +121,7 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_sealed=manifest.body.num_updates,
         sealers=tuple(key.hex() for key in records.sealers_in_turn),
         guest=_describe_guest(node),
-        pooling=_describe_pooling(node),
+        aggregator=_describe_aggregator(node),
         budget_bytes=node.ledger.budget_bytes,
         unsealed_bytes=records.tail_bytes,
         num_reversible=node.ledger.archive.num_reversible + len(records.unsealed),
@@ -144,15 +144,15 @@ def _describe_guest(node: Node) -> GuestStatistics | None:
 
     # `sent` forgets its updates when the node stops, so the totals come from the sequence numbers.
     outbox = node.ledger.outbox
-    pooled_seq = records.find_max_seq(node.id)
-    last_seq = pooled_seq
+    aggregated_seq = records.find_max_seq(node.id)
+    last_seq = aggregated_seq
     pending = set(sent.list_pending())
     if outbox.newest is not None and outbox.newest.body.signer == node.id:
-        last_seq = max(pooled_seq, outbox.newest.body.seq)
+        last_seq = max(aggregated_seq, outbox.newest.body.seq)
         if outbox.is_unsent:
             pending.add(last_seq)
-    num_pending = sum(seq > pooled_seq for seq in pending)
-    num_unused = records.count_unused(node.id) + last_seq - pooled_seq - num_pending
+    num_pending = sum(seq > aggregated_seq for seq in pending)
+    num_unused = records.count_unused(node.id) + last_seq - aggregated_seq - num_pending
     return GuestStatistics(
         num_credited_updates=credit.num_updates,
         num_credited_tokens=credit.num_tokens,
@@ -167,7 +167,7 @@ def _describe_guest(node: Node) -> GuestStatistics | None:
 
 
 def _estimate_credit_in_s(node: Node, *, has_pending: bool) -> float | None:
-    """Bound the time until a guest's next credit. A sealer pools each update before the following one is due."""
+    """Bound the time until a guest's next credit. A sealer aggregates each update before the following one is due."""
     if node.submitter.obstacle is not None:
         return None
     round_s = get_round_s(node.ledger.records)
@@ -175,17 +175,17 @@ def _estimate_credit_in_s(node: Node, *, has_pending: bool) -> float | None:
     if math.isinf(remaining_s):
         if has_pending:
             return round_s
-        # If a pool has overtaken the receipt for its update, the next round has only just begun.
+        # If an aggregate has overtaken the receipt for its update, the next round has only just begun.
         return 2 * round_s if node.ledger.outbox.is_unsent else None
     return remaining_s if has_pending else remaining_s + round_s
 
 
-def _describe_pooling(node: Node) -> PoolingStatistics | None:
-    pooler = node.pooler
-    if pooler is None or not node.context.is_sealer:
+def _describe_aggregator(node: Node) -> AggregatorStatistics | None:
+    aggregator = node.aggregator
+    if aggregator is None or not node.context.is_sealer:
         return None
-    guests = pooler.guests
-    newest_first = reversed(pooler.queue.log.screened.items())
+    guests = aggregator.guests
+    newest_first = reversed(aggregator.queue.log.screened.items())
     screened = []
     worst = heapq.nlargest(MAX_LISTED, newest_first, key=lambda item: (item[1].is_current, item[1].num_updates))
     for key, found in worst:
@@ -200,28 +200,28 @@ def _describe_pooling(node: Node) -> PoolingStatistics | None:
             )
         )
     records = node.ledger.records
-    pool_key = derive_pool_key(node.id)
-    num_sealed = sum(tally.num_updates for tally in records.list_tallies(pool_key))
-    num_unsealed = sum(record.body.worker == pool_key for record in records.unsealed.values())
-    log = pooler.queue.log
+    aggregate_key = derive_aggregate_key(node.id)
+    num_sealed = sum(tally.num_updates for tally in records.list_tallies(aggregate_key))
+    num_unsealed = sum(record.body.worker == aggregate_key for record in records.unsealed.values())
+    log = aggregator.queue.log
     reasons = (str(reason) for reason, _ in log.recent.most_common() if reason is not None)
-    return PoolingStatistics(
+    return AggregatorStatistics(
         num_guests=len(guests),
         num_established=sum(entry.is_established for key, entry in guests.items() if key not in records.roster.banned),
-        link=str(pooler.queue.places.link),
-        num_places=pooler.queue.places.capacity,
-        num_placed=len(pooler.place_holders),
-        num_waiting=pooler.queue.places.num_waiting,
-        num_queued=pooler.queue.num_updates,
-        num_pools=num_sealed + num_unsealed,
-        round_s=pooler.schedule.round_s,
-        round_left_s=pooler.schedule.remaining_s,
+        link=str(aggregator.queue.places.link),
+        num_slots=aggregator.queue.places.capacity,
+        num_taken_slots=len(aggregator.slot_holders),
+        num_waiting=aggregator.queue.places.num_waiting,
+        num_queued=aggregator.queue.num_updates,
+        num_aggregates=num_sealed + num_unsealed,
+        round_s=aggregator.schedule.round_s,
+        round_left_s=aggregator.schedule.remaining_s,
         num_recent=log.recent.total(),
         num_recent_used=log.recent[None],
         is_recent_established=log.is_recent_established,
         main_reason=next(reasons, ""),
         screened=tuple(screened),
-        outage=pooler.outage,
+        outage=aggregator.outage,
     )
 
 

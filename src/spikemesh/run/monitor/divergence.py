@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from spikemesh.notices import Code, Notice
-from spikemesh.run.monitor.pooling import is_much_unused
+from spikemesh.public.status import is_much_unused
 from spikemesh.run.monitor.statistics import NodeStatistics
 
 SPIKE_RATIO = 1.05
@@ -48,8 +48,8 @@ def find_divergence(stats: NodeStatistics) -> Notice | None:
 
 def _has_stalled(stats: NodeStatistics) -> bool:
     """Return whether this sealer rejects many updates for raising the loss, and the rate is a likely cause."""
-    pooling = stats.pooling
-    if pooling is None or not is_much_unused(pooling) or pooling.main_reason not in UPHILL_REASONS:
+    aggregator = stats.aggregator
+    if aggregator is None or not is_much_unused(aggregator) or aggregator.main_reason not in UPHILL_REASONS:
         return False
     # One of several sealers may be at fault itself, while the others advance the run.
     _, old_rate = _find_last_rate_change(stats)

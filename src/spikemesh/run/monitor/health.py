@@ -16,8 +16,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from spikemesh.notices import Code, Notice
+from spikemesh.public.status import iter_aggregator_problems, iter_guest_problems
 from spikemesh.run.monitor.divergence import find_divergence
-from spikemesh.run.monitor.pooling import iter_guest_problems, iter_pooling_problems
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
 from spikemesh.run.pause import PUBLIC_BAN_HINT
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, format_tokens, quote_path
@@ -94,7 +94,9 @@ def diagnose(
             hint="If this lasts, check its terminal for errors, and restart it.",
         )
     pause = None if worker is None else worker.pause_reason
-    if pause is not None and pause.code is Code.PAUSED_FOR_SEALER:  # Its cause is a problem too, which would hide it.
+    if (
+        pause is not None and pause.code is Code.PAUSED_FOR_AGGREGATOR
+    ):  # Its cause is a problem too, which would hide it.
         return pause
     for problem in _iter_own_problems(stats, is_running=True):
         if problem.level in ("warning", "error"):
@@ -218,8 +220,8 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
         yield Notice.warning(Code.NO_PEERS_REACHABLE, text, hint=hint)
     if stats.guest is not None:
         yield from iter_guest_problems(stats.guest)
-    if stats.pooling is not None:
-        yield from iter_pooling_problems(stats.pooling)
+    if stats.aggregator is not None:
+        yield from iter_aggregator_problems(stats.aggregator)
     if stats.num_waiting and stats.sealing.due_s > stats.sealing.turns_s:
         yield Notice.warning(
             Code.BRANCH_WAITING,

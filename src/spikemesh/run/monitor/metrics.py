@@ -45,8 +45,12 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     yield "memory_peak_bytes", stats.peak_rss_bytes, "Peak resident memory."
     yield "starts_total", stats.num_starts, "Times that the node has started."
     yield from _iter_sealing_metrics(stats)
-    if stats.pooling is not None:
-        yield "guests_used_ratio", stats.pooling.used_share, "Share of its guests' recent updates that a sealer used."
+    if stats.aggregator is not None:
+        yield (
+            "guests_used_ratio",
+            stats.aggregator.used_share,
+            "Share of its guests' recent updates that a sealer used.",
+        )
     if stats.validation_curve:
         point = stats.validation_curve[-1]
         yield "loss_validation_bits_per_byte", point.bits_per_byte, "The latest validation loss that a sealer signed."

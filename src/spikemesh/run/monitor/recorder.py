@@ -94,7 +94,7 @@ class Recorder:
         node = self._node
         stats = self._get_statistics()
         refused = Counter({stats.id: stats.worker.num_unpublished if stats.worker else 0})
-        screened = () if stats.pooling is None else stats.pooling.screened
+        screened = () if stats.aggregator is None else stats.aggregator.screened
         refused.update({guest.id: guest.num_rejected for guest in screened})
         num_refused = dict((self._refused_before + refused).most_common(256))
         own_unused = Counter({stats.id: stats.guest.num_unused if stats.guest else 0})

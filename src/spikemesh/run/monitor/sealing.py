@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.run.monitor.audit import audit
 from spikemesh.run.monitor.statistics import AuditFinding, SealerContact, SealingStatistics
-from spikemesh.swarm.crdt import RecordSet, derive_pool_key
+from spikemesh.swarm.crdt import RecordSet, derive_aggregate_key
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.sealer import compute_turn_s, is_seal_due
 
@@ -113,7 +113,7 @@ class SealingMonitor:
         signs_s = self._signs_of_life_s
         for key in records.roster.sealers:
             has_sealed = has_new_manifest and records.manifest.body.signer == key
-            chains = (key, derive_pool_key(key))
+            chains = (key, derive_aggregate_key(key))
             has_published = any(records.find_max_seq(chain) > old.find_max_seq(chain) for chain in chains)
             peer = node.peers.get(key)
             if key == node.id or has_sealed or has_published:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from spikemesh.notices import Notice
-from spikemesh.run.monitor.pooling import GuestStatistics, PoolingStatistics
+from spikemesh.public.status import AggregatorStatistics, GuestStatistics
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.transport import Route
 from spikemesh.utils.files import write_file_atomic
@@ -276,10 +276,10 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_records: int
     """The number of all updates, including those that the admin has removed. `num_updates` leaves those out."""
     num_updates: int
-    num_pools: int = 0
-    """How many of `num_updates` are pools."""
-    num_pooled_updates: int = 0
-    """The number of guests' updates in those pools."""
+    num_aggregates: int = 0
+    """How many of `num_updates` are aggregates."""
+    num_aggregated_updates: int = 0
+    """The number of guests' updates in those aggregates."""
     num_own_updates: int
     num_own_tokens: int = 0
     """This node's credit: the tokens of its updates that count, over the whole run."""
@@ -331,11 +331,11 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_sealed: int = 0
     """The length of the history."""
     sealers: tuple[str, ...] = ()
-    """The keys of the nodes that seal updates and pool those of guests, in the order in which they act."""
+    """The keys of the nodes that seal updates and aggregate those of guests, in the order in which they act."""
     sealing: SealingStatistics = SealingStatistics()
     guest: GuestStatistics | None = None
     """None unless this node is a guest."""
-    pooling: PoolingStatistics | None = None
+    aggregator: AggregatorStatistics | None = None
     """None unless this node is a sealer of a public run, and has the means to screen updates."""
     budget_bytes: int = 0
     """The disk budget for deltas."""
@@ -383,8 +383,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def num_trained_updates(self) -> int:
-        """The number of updates in the model, if a pool counts as the guests' updates in it."""
-        return self.num_updates - self.num_pools + self.num_pooled_updates
+        """The number of updates in the model, if an aggregate counts as the guests' updates in it."""
+        return self.num_updates - self.num_aggregates + self.num_aggregated_updates
 
     @property
     def num_removed(self) -> int:

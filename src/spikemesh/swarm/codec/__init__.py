@@ -26,7 +26,7 @@ from spikemesh.swarm.codec.delta import (
 )
 from spikemesh.swarm.codec.manifests import decode_manifest, decode_stored_manifest, sign_manifest
 from spikemesh.swarm.codec.messages import (
-    MAX_OTHER_SEALERS,
+    MAX_OTHER_AGGREGATORS,
     MAX_OUTCOMES,
     MAX_PART_BYTES,
     PART_BYTES,

@@ -1,4 +1,4 @@
-"""Turn the values that top-k selection has chosen into a delta. Members do this for updates, and sealers for pools.
+"""Turn the values that top-k selection has chosen into a delta. Members do this for updates, and sealers for aggregates.
 
 Shape letters: A is the number of coordinates, and K the number of selected values.
 """

@@ -43,7 +43,7 @@ from spikemesh.swarm.crdt.record_set import ID_DIGITS
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.swarm.crdt.sync import FINGERPRINT_BYTES, MAX_LISTED_IDS, MAX_RANGES, MAX_RECORDS
 
-PROTOCOL_VERSION = 5
+PROTOCOL_VERSION = 6
 MAX_PART_BYTES = 4 << 20
 """Maximum number of blob bytes in one message."""
 
@@ -55,7 +55,7 @@ MAX_ADDRESSES = 16
 MAX_PEERS = 64
 MAX_PARTS = 1 << 16
 MAX_TEXT_CHARS = 1024
-MAX_OTHER_SEALERS = 4
+MAX_OTHER_AGGREGATORS = 4
 MAX_OUTCOMES = 16
 
 URL_CHARS = frozenset(map(chr, range(33, 127)))  # Printable ASCII, without the space.
@@ -184,19 +184,19 @@ class Rejection(StrEnum):
     NEW_KEY_LIMIT = "new key limit"
     """The key is not established yet, and other new keys have taken the room. The update still earns reputation."""
     SCALED_DOWN = "scaled down"
-    """A pool holds and credits the update, but with less than `NEGLIGIBLE_WEIGHT`."""
+    """An aggregate holds and credits the update, but with less than `NEGLIGIBLE_WEIGHT`."""
     HARMFUL = "harmful"
-    """The pool raised the loss with this update, and not without it. The key loses its standing."""
+    """The aggregate raised the loss with this update, and not without it. The key loses its standing."""
     WITHHELD = "withheld"
-    """The sealer could not check or publish the pool, or even its shortest step was harmful."""
+    """The sealer could not check or publish the aggregate, or even its shortest step was harmful."""
     LOST = "lost"
-    """A sealer has taken the update, but no pool credits it. The guest finds this out by itself."""
+    """A sealer has taken the update, but no aggregate credits it. The guest finds this out by itself."""
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True, tag="submission"):
     """Offers the sender's own update to a sealer. The guest repeats it until the sealer has downloaded the delta.
 
-    Without a `record`, the guest only *checks in*: it asks for a place in a batch, and for the outcomes of its updates.
+    Without a `record`, the guest only *checks in*: it asks for a slot in a cohort, and for the outcomes of its updates.
     `start_time_s` is the Unix time at which the guest's node has started. It tells two copies of one folder apart.
     """
 
@@ -205,7 +205,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True, tag="submission"):
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
-    """What has become of the guest's update with this sequence number. Without a `rejection`, a pool has used it."""
+    """What has become of the guest's update with this sequence number. Without a `rejection`, an aggregate has used it."""
 
     seq: Counter
     rejection: Rejection | None
@@ -218,16 +218,16 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True, tag="receipt"):
     """The reply to `Submission`.
 
     Attributes:
-        state: "ready" if a guest that checks in has a place. "downloading" while the guest must keep the delta, and
+        state: "ready" if a guest that checks in has a slot. "downloading" while the guest must keep the delta, and
             "queued" once the sealer has it. "judged" if `outcomes` says whether the offered update was used or
-            rejected. "later" if the guest must offer it again after this batch, and "full" if the batch has no place
+            rejected. "later" if the guest must offer it again after this cohort, and "full" if the cohort has no slot
             for this guest, which may then try another sealer.
         due_s: When the guest should hand over its next update, in seconds from now.
         max_bytes: How large that update may be, if it is to arrive in time.
         outcomes: What has become of this guest's recent updates, oldest first.
         follows_older_process: Whether this key's previous submission had an earlier `start_time_s`.
-        pool_seq: The sequence number of this sealer's newest pool, from which a guest sees how many it lacks.
-        other_sealers: Where else to ask if this sealer is full. A newcomer's ticket may be older than they are.
+        aggregate_seq: The sequence number of this sealer's newest aggregate, from which a guest sees how many it lacks.
+        other_aggregators: Where else to ask if this sealer is full. A newcomer's ticket may be older than they are.
     """
 
     state: SubmissionState
@@ -235,8 +235,8 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True, tag="receipt"):
     max_bytes: Size
     outcomes: Annotated[tuple[Outcome, ...], Meta(max_length=MAX_OUTCOMES)] = ()
     follows_older_process: bool = False
-    pool_seq: Counter = 0
-    other_sealers: Annotated[tuple[PeerInfo, ...], Meta(max_length=MAX_OTHER_SEALERS)] = ()
+    aggregate_seq: Counter = 0
+    other_aggregators: Annotated[tuple[PeerInfo, ...], Meta(max_length=MAX_OTHER_AGGREGATORS)] = ()
 
 
 class Refusal(msgspec.Struct, frozen=True, kw_only=True, tag="refusal"):
@@ -319,7 +319,7 @@ def decode_message(data: bytes) -> Message:
             if message.address is not None:
                 check_peer(message.address)
         case Receipt():
-            for peer in message.other_sealers:
+            for peer in message.other_aggregators:
                 check_peer(peer)
         case BlobPart() if len(message.data) > message.total_bytes:
             raise InvalidData(f"a part of {len(message.data)} bytes exceeds its {message.total_bytes}-byte blob")

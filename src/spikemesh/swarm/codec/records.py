@@ -34,11 +34,11 @@ from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Proof, Record, Update
 from spikemesh.swarm.crdt.branches import MAX_SEQ, MAX_WORKERS, VECTOR_ENTRY
 from spikemesh.swarm.crdt.records import (
     FORMAT,
+    MAX_AGGREGATE_ENTRIES,
     MAX_BUDGET_TOKENS,
     MAX_COUNTER,
     MAX_CREDITED_WORKERS,
     MAX_EARLIER_DATASETS,
-    MAX_POOL_ENTRIES,
     Ancestry,
     Scalar,
 )
@@ -53,11 +53,11 @@ DOMAIN = b"spikemesh/4 record\0"
 PROOF_DOMAIN = b"spikemesh/4 invite\0"
 
 MAX_RECORD_BYTES = 35 << 10
-"""Upper bound on the size of an encoded record. Only a pool can have more than 2,730 bytes."""
+"""Upper bound on the size of an encoded record. Only an aggregate can have more than 2,730 bytes."""
 
 MAX_ENTRY_NAME_BYTES = 32
 MAX_ENTRY_UPDATES = 127
-"""The limits on the name and the number of updates of one guest in a pool."""
+"""The limits on the name and the number of updates of one guest in an aggregate."""
 
 MAX_LABEL_CHARS = 32
 """Maximum length of the name of a node or an invite."""
@@ -219,7 +219,7 @@ def _find_body_problems(body: Update) -> Iterator[str]:
     yield from _check_length("run_id", body.run_id, HASH_BYTES)
     yield from _check_length("signer", body.signer, ID_BYTES)
     yield from check_proof(body.proof)
-    yield from _find_pool_problems(body)
+    yield from _find_aggregate_problems(body)
     yield from check_range("rollback_id", body.rollback_id, 0, MAX_COUNTER)
     yield from check_range("weight", body.weight, 1, WEIGHT_ONE)
     yield from _check_length("delta_hash", body.delta_hash, HASH_BYTES)
@@ -242,17 +242,17 @@ def _find_body_problems(body: Update) -> Iterator[str]:
         yield f"delay must be finite and not negative, got {body.delay}"
 
 
-def _find_pool_problems(body: Update) -> Iterator[str]:
-    if body.pool is None:
+def _find_aggregate_problems(body: Update) -> Iterator[str]:
+    if body.aggregate is None:
         return
-    yield from check_range("number of a pool's entries", len(body.pool), 1, MAX_POOL_ENTRIES)
-    if not is_strictly_ascending([entry.key for entry in body.pool]):
-        yield "the keys of a pool must be strictly ascending"
+    yield from check_range("number of an aggregate's entries", len(body.aggregate), 1, MAX_AGGREGATE_ENTRIES)
+    if not is_strictly_ascending([entry.key for entry in body.aggregate]):
+        yield "the keys of an aggregate must be strictly ascending"
     if body.proof is not None:
-        yield "a pool must not have a proof, because only a sealer may sign it"
-    if body.num_tokens != sum(entry.num_tokens for entry in body.pool):
-        yield "the tokens of a pool must be the total of its entries"
-    for entry in body.pool:
+        yield "an aggregate must not have a proof, because only a sealer may sign it"
+    if body.num_tokens != sum(entry.num_tokens for entry in body.aggregate):
+        yield "the tokens of an aggregate must be the total of its entries"
+    for entry in body.aggregate:
         yield from _check_length("a guest's key", entry.key, ID_BYTES)
         yield from check_range("a guest's seq", entry.seq, 1, MAX_COUNTER)
         yield from check_range("a guest's round", entry.round, 1, MAX_ROUNDS)

@@ -22,13 +22,13 @@ from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Rank, Removal,
 from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.records import (
     WEIGHT_ONE,
+    AggregateEntry,
     Genesis,
     LocalTensor,
-    PoolEntry,
     Proof,
     Record,
     Update,
-    derive_pool_key,
+    derive_aggregate_key,
 )
 from spikemesh.swarm.crdt.replica import Replica, Term, iter_terms
 from spikemesh.swarm.crdt.roster import DEFAULT_INVITE, Decision, DecisionBody, Invite, Roster

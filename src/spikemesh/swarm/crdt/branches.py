@@ -8,7 +8,7 @@ Branches show in the updates' version vectors. A *stretch* is a series of one wo
 nothing new from some other worker. If that other worker had such a stretch at the same time, the two *conflict*, and
 the updates on each side of the conflict are *rivals* of those on the other. See docs/design/partitions.md.
 
-The *pools* of one sealer, which are sums of its guests' updates, count as the updates of one worker. Each is
+The *aggregates* of one sealer, which are sums of its guests' updates, count as the updates of one worker. Each is
 one round, like the update of a member.
 """
 
@@ -86,7 +86,7 @@ def _select_recent(updates: Iterable[Update]) -> list[Update]:
 
 
 def count_updates(records: Iterable[Record]) -> int:
-    """Return the size of a branch. A pool counts as the updates in it, and as at least one."""
+    """Return the size of a branch. An aggregate counts as the updates in it, and as at least one."""
     return sum(max(1, sum(record.body.counts.values())) for record in records)
 
 
@@ -277,8 +277,8 @@ def find_waiting(
     for worker, chain in chains.items():
         own = sealed.get(worker)
         own_vector = None if own is None else VersionVector(own)
-        # A pool may take over a round to arrive, so a sealed one counts only if it is known to be on a branch.
-        adds_round = own is not None and (own.pool is None or worker in lowered)
+        # An aggregate may take over a round to arrive, so a sealed one counts only if it is known to be on a branch.
+        adds_round = own is not None and (own.aggregate is None or worker in lowered)
         for other in sealed.keys() - {worker}:
             for stretch in _find_stretches(chain, other, min_length=1):
                 num_other_rounds = sealed[other].seq - stretch.received_seq

@@ -1,4 +1,4 @@
-"""Find who has trained some updates. A member signs its own update, and a *pool* lists the guests whose work it has."""
+"""Find who has trained some updates. A member signs its own update, and an *aggregate* lists the guests whose work it has."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ def add_up_credit(updates: Iterable[Update]) -> dict[bytes, Credit]:
         totals[key] = Credit(total.num_updates + num_updates, total.num_tokens + num_tokens)
 
     for update in updates:
-        if update.pool is None:
+        if update.aggregate is None:
             add(update.signer, 1, update.num_tokens)
-        for entry in update.pool or ():
+        for entry in update.aggregate or ():
             if entry.num_updates:
                 add(entry.key, entry.num_updates, entry.num_tokens)
     return totals

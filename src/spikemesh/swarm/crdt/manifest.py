@@ -22,7 +22,7 @@ from blake3 import blake3
 from spikemesh.swarm.crdt.curve import Curve, get_scored_tokens
 from spikemesh.swarm.crdt.history import BlobRef, History
 from spikemesh.swarm.crdt.records import FULL_SHARE, Genesis, Record
-from spikemesh.swarm.crdt.tallies import Entry, RemovalReason, Tallies, count_pooled_tokens, update_tallies
+from spikemesh.swarm.crdt.tallies import Entry, RemovalReason, Tallies, count_aggregated_tokens, update_tallies
 from spikemesh.utils.coordinates import count_chunks
 
 
@@ -307,7 +307,7 @@ class Manifest:
         new_totals = {key: 0 for key in banned if key not in tallies.banned_guest_tokens}
         if new_totals:
             for entry in self.iter_entries():
-                count_pooled_tokens(new_totals, entry, 1)
+                count_aggregated_tokens(new_totals, entry, 1)
             tallies.banned_guest_tokens.update(new_totals)
         return num_tokens + sum(tallies.banned_guest_tokens[key] for key in banned)
 

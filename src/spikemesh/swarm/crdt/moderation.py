@@ -48,7 +48,7 @@ class AddInvite(msgspec.Struct, frozen=True, tag=True):
 
 
 class AddSealer(msgspec.Struct, frozen=True, tag=True):
-    """Let the node with this key seal, and pool the updates of guests."""
+    """Let the node with this key seal, and aggregate the updates of guests."""
 
     key: bytes
 
@@ -64,7 +64,7 @@ class BanKey(msgspec.Struct, frozen=True, tag=True):
 
     key: bytes
     retract: bool = False
-    """Whether to also remove the key's earlier updates, and the whole pools that it has signed or contributed to."""
+    """Whether to also remove the key's earlier updates, and the whole aggregates that it has signed or contributed to."""
 
 
 class BanInvite(msgspec.Struct, frozen=True, tag=True):
@@ -282,8 +282,8 @@ def _ban_invite(records: RecordSet, body: DecisionBody, action: BanInvite) -> _E
 def _add_exemptions(records: RecordSet, body: DecisionBody, effects: _Effects) -> DecisionBody:
     """Return `body` with exemptions for the unsealed updates that it excludes, unless it retracts them.
 
-    Without them, a ban would make a harmful update vanish from the log before the admin could roll back to it. A pool
-    with work of a banned guest counts in any case, but its exemption shows that the admin has seen it.
+    Without them, a ban would make a harmful update vanish from the log before the admin could roll back to it. An
+    aggregate with work of a banned guest counts in any case, but its exemption shows that the admin has seen it.
     """
     banned = frozenset(body.banned)
     unsealed = records.unsealed.values()

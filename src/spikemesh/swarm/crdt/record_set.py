@@ -27,7 +27,7 @@ from spikemesh.swarm.crdt.branches import compute_shares, encode_version_vector,
 from spikemesh.swarm.crdt.credit import MAX_ACTIVE_UPDATES, Credit, add_up_credit, find_active_workers
 from spikemesh.swarm.crdt.curve import Curve
 from spikemesh.swarm.crdt.manifest import LOWEST_RANK, Manifest, Rank
-from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER, Genesis, PoolEntry, Record, Update
+from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER, AggregateEntry, Genesis, Record, Update
 from spikemesh.swarm.crdt.roster import Decision, Roster
 from spikemesh.swarm.crdt.tallies import Tally, get_order
 
@@ -211,17 +211,19 @@ class RecordSet:
 
     @cached_property
     def counts(self) -> Mapping[bytes, int]:
-        """The number of visible updates that each member and guest has trained, by its key. Pools have no key here."""
+        """The number of visible updates that each member and guest has trained, by its key. Aggregates have no key here."""
         tallies = self.manifest.tallies
         counts = Counter({key: tally.num_updates for key, tally in tallies.guests.items()})
-        counts.update({key: tally.num_updates for key, tally in tallies.workers.items() if tally.latest.pool is None})
+        counts.update(
+            {key: tally.num_updates for key, tally in tallies.workers.items() if tally.latest.aggregate is None}
+        )
         for record in self.unsealed.values():
             counts.update(record.body.counts)
         return +counts  # The unary plus drops the keys without updates.
 
     @property
     def num_trained_updates(self) -> int:
-        """The total that users see. Unlike `num_visible`, it counts a pool as the guests' updates in it."""
+        """The total that users see. Unlike `num_visible`, it counts an aggregate as the guests' updates in it."""
         return sum(self.counts.values())
 
     def count_credit(self, key: bytes) -> Credit:
@@ -242,14 +244,16 @@ class RecordSet:
         return [table[key] for table in (tallies.workers, tallies.guests) if key in table]
 
     @cached_property
-    def guests(self) -> Mapping[bytes, PoolEntry]:
-        """Each guest's entry in the newest visible pool that lists it, which has its name and its reputation."""
+    def guests(self) -> Mapping[bytes, AggregateEntry]:
+        """Each guest's entry in the newest visible aggregate that lists it, which has its name and its reputation."""
         sealed = (tally.latest for tally in self.manifest.tallies.guests.values() if tally.num_records)
-        return {entry.key: entry for update in chain(sealed, self._unsealed_pools) for entry in update.pool or ()}
+        return {
+            entry.key: entry for update in chain(sealed, self._unsealed_aggregates) for entry in update.aggregate or ()
+        }
 
     @cached_property
-    def _unsealed_pools(self) -> list[Update]:
-        return [record.body for record in self.unsealed.values() if record.body.pool is not None]
+    def _unsealed_aggregates(self) -> list[Update]:
+        return [record.body for record in self.unsealed.values() if record.body.aggregate is not None]
 
     @cached_property
     def active_workers(self) -> frozenset[bytes]:
@@ -287,18 +291,18 @@ class RecordSet:
         return self.budget_tokens is not None and self.num_tokens >= self.budget_tokens
 
     def get_latest(self, key: bytes) -> Update | None:
-        """Return the newest visible update of a member, of a guest, or of the worker `derive_pool_key(sealer)`.
+        """Return the newest visible update of a member, of a guest, or of the worker `derive_aggregate_key(sealer)`.
 
-        For a guest, it is the newest pool that lists the guest, after `Update.narrow_to`.
+        For a guest, it is the newest aggregate that lists the guest, after `Update.narrow_to`.
         """
         published = self._get_latest_published(key)
         if self._publishes_directly(key):
             return published
-        pooled = self._get_latest_pooled(key)
-        return max((update for update in (pooled, published) if update is not None), key=get_order, default=None)
+        aggregated = self._get_latest_aggregated(key)
+        return max((update for update in (aggregated, published) if update is not None), key=get_order, default=None)
 
     def find_max_seq(self, key: bytes) -> int:
-        """Return the highest sequence number that a member, guest or pool key has used, even in a removed update."""
+        """Return the highest sequence number that a member, guest or aggregate key has used, even in a removed update."""
         tallies = self.manifest.tallies
         bodies = [record.body for record in self.tail.values()]
         seqs = [body.seq for body in bodies if body.worker == key]
@@ -323,10 +327,10 @@ class RecordSet:
         """Return whether `key` has published as a member. No sealer can then use up its numbers by listing it."""
         return self._get_latest_published(key) is not None and self.is_member(key)
 
-    def _get_latest_pooled(self, key: bytes) -> Update | None:
-        for pool in reversed(self._unsealed_pools):
-            if entry := pool.find_entry(key):
-                return pool.narrow_to(entry)
+    def _get_latest_aggregated(self, key: bytes) -> Update | None:
+        for aggregate in reversed(self._unsealed_aggregates):
+            if entry := aggregate.find_entry(key):
+                return aggregate.narrow_to(entry)
         tally = self.manifest.tallies.guests.get(key)
         return tally.latest if tally is not None and tally.num_records else None
 

@@ -2,7 +2,8 @@
 
 The model is the initial weights plus the *accumulator*, which is the integer sum of the updates' weighted deltas.
 Members are admitted by *invites*, which are key pairs that the admin hands out. In a public run, a *guest* without an
-invite submits its updates to a sealer, which adds up those of many guests and signs the sum as one update, a *pool*.
+invite submits its updates to a sealer, which adds up those of many guests and signs the sum as one update, an
+*aggregate*.
 
 This module defines only the types. `spikemesh.swarm.codec` encodes, signs and validates them.
 """
@@ -32,13 +33,13 @@ MAX_COUNTER = 1 << 48
 MAX_BUDGET_TOKENS = 10**15
 """The largest budget. JavaScript and Prometheus can still represent it exactly."""
 
-MAX_POOL_ENTRIES = 256
-"""The most guests that one pool lists."""
+MAX_AGGREGATE_ENTRIES = 256
+"""The most guests that one aggregate lists."""
 
 Scalar = bool | int | float | str
 
 
-FORMAT = 5
+FORMAT = 6
 """The format version of records, deltas, accumulators and the genesis. It never changes during a run."""
 
 
@@ -153,14 +154,14 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     signature: bytes
 
 
-class PoolEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
-    """What one guest has contributed to a pool, and what the sealer thinks of that guest.
+class AggregateEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
+    """What one guest has contributed to an aggregate, and what the sealer thinks of that guest.
 
     Attributes:
         key: The guest's public key.
         seq: The sequence number of the guest's newest update that the sealer has judged.
         round: The round that produced that update.
-        num_updates: How many of the guest's updates the pool contains. If it is 0, the entry only reports that the
+        num_updates: How many of the guest's updates the aggregate contains. If it is 0, the entry only reports that the
             guest is no longer established.
         num_tokens: The number of tokens that those updates count for, which may be fewer than they claim.
         name: The guest's display name, cut to 32 bytes of UTF-8. It is untrusted text.
@@ -183,9 +184,9 @@ class PoolEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forb
 
 
 @lru_cache(maxsize=256)
-def derive_pool_key(sealer: bytes) -> bytes:
-    """Return the key under which the pools of a sealer count as one worker, apart from the sealer's own training."""
-    return blake3(b"spikemesh pools\0" + sealer).digest()
+def derive_aggregate_key(sealer: bytes) -> bytes:
+    """Return the key under which the aggregates of a sealer count as one worker, apart from the sealer's own training."""
+    return blake3(b"spikemesh aggregates\0" + sealer).digest()
 
 
 class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
@@ -197,8 +198,9 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         run_id: Hash of the run's genesis.
         signer: The public key that signs this update.
         proof: The signer's invite, if it has one.
-        pool: Set if the signer is a sealer and the delta is the sum of its guests' updates. It lists them by ascending
-            key. `seq` and `round` then count the sealer's pools, and `num_tokens` is the total of the entries.
+        aggregate: Set if the signer is a sealer and the delta is the sum of its guests' updates. It lists them by
+            ascending key. `seq` and `round` then count the sealer's aggregates, and `num_tokens` is the total of the
+            entries.
         rollback_id: A number that changes whenever the admin rolls the model back, as of the start of the round. An
             unsealed update with an outdated one was trained on discarded weights, and does not count.
         weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
@@ -215,14 +217,14 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         name: The display name of the node that trained the update. It is untrusted text.
         loss_change: The held-out loss with this update minus the loss without it, as measured by the signer.
         disagrees: Whether the worker's updates point another way than the others', which suggests different data.
-        delay: Set by a guest. It is for how many rounds the guest trains on before it has merged the pool with its
-            update, as measured during this round. A sealer takes shorter steps if its pools are late.
+        delay: Set by a guest. It is for how many rounds the guest trains on before it has merged the aggregate with its
+            update, as measured during this round. A sealer takes shorter steps if its aggregates are late.
     """
 
     run_id: bytes
     signer: bytes
     proof: Proof | None = None
-    pool: tuple[PoolEntry, ...] | None = None
+    aggregate: tuple[AggregateEntry, ...] | None = None
     rollback_id: int = 0
     weight: int
     delta_hash: bytes
@@ -241,31 +243,31 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
 
     @property
     def worker(self) -> bytes:
-        """The key of the node that trained the update, or for a pool the key that `derive_pool_key` gives."""
-        return self.signer if self.pool is None else derive_pool_key(self.signer)
+        """The key of the node that trained the update, or for an aggregate the key that `derive_aggregate_key` gives."""
+        return self.signer if self.aggregate is None else derive_aggregate_key(self.signer)
 
     @property
     def counts(self) -> dict[bytes, int]:
         """The number of rounds of training that this update holds, by the key of the member or guest who did them."""
-        if self.pool is None:
+        if self.aggregate is None:
             return {self.signer: 1}
-        return {entry.key: entry.num_updates for entry in self.pool if entry.num_updates}
+        return {entry.key: entry.num_updates for entry in self.aggregate if entry.num_updates}
 
     def involves(self, keys: Set[bytes]) -> bool:
         """Return whether one of `keys` has signed this update, or has trained a part of it."""
         return self.signer in keys or not keys.isdisjoint(self.counts)
 
-    def find_entry(self, key: bytes) -> PoolEntry | None:
-        """Return the entry of the guest `key`, if this update is a pool that lists it."""
-        entries = self.pool or ()
+    def find_entry(self, key: bytes) -> AggregateEntry | None:
+        """Return the entry of the guest `key`, if this update is an aggregate that lists it."""
+        entries = self.aggregate or ()
         index = bisect_left(entries, key, key=lambda entry: entry.key)
         return entries[index] if index < len(entries) and entries[index].key == key else None
 
-    def narrow_to(self, entry: PoolEntry) -> Update:
-        """Return this pool as if it listed only `entry`, and with that guest's `seq`, `round`, tokens and name."""
+    def narrow_to(self, entry: AggregateEntry) -> Update:
+        """Return this aggregate as if it listed only `entry`, and with that guest's `seq`, `round`, tokens and name."""
         return msgspec.structs.replace(
             self,
-            pool=(entry,),
+            aggregate=(entry,),
             seq=entry.seq,
             round=entry.round,
             version_vector=None,

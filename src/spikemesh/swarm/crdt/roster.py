@@ -2,7 +2,7 @@
 
 A node asks its roster whether an update may count (`admits`) and whether a manifest is valid (`find_flaw`). Nodes are
 named by their public *keys*. An *invite* is a key pair that the admin hands out, and a node's `Proof` shows that it
-holds one. A *guest* has no invite, so a sealer adds its update to a *pool*, and signs that.
+holds one. A *guest* has no invite, so a sealer adds its update to an *aggregate*, and signs that.
 
 Decisions form a grow-only set, and each has an effect that no other can undo. An admin who signs from old state, such
 as a backup, therefore cannot reverse a ban, reactivate an invite or bring back a sealer. Such an admin can sign a
@@ -110,10 +110,10 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     steering: Steering | None = None
 
     def excludes(self, update: Update) -> bool:
-        """Return whether this decision bans an update's signer, revokes its invite, or removes the sealer of a pool."""
+        """Return whether this decision bans an update's signer, revokes its invite, or removes the sealer of an aggregate."""
         if update.signer in self.banned:
             return True
-        if update.pool is not None:
+        if update.aggregate is not None:
             return self.reset is not None and update.signer in self.reset.removed_sealers
         invite = None if update.proof is None else update.proof.invite
         return any(
@@ -232,17 +232,17 @@ class Roster:
     def admits(self, record: Record) -> bool:
         """Return whether an unsealed update may count.
 
-        A pool needs only a signer who is a sealer, so that the ban of one guest does not remove the others' work.
+        An aggregate needs only a signer who is a sealer, so that the ban of one guest does not remove the others' work.
         """
         body = record.body
         if self._claims_too_much(body):
             return False
-        is_admitted = self.is_member(body.signer, body.proof) if body.pool is None else body.signer in self.sealers
+        is_admitted = self.is_member(body.signer, body.proof) if body.aggregate is None else body.signer in self.sealers
         return is_admitted or self.exempts(record.id, body)
 
     def _claims_too_much(self, update: Update) -> bool:
         """Return whether an update claims more than the run allows. Otherwise a single one could spend the budget."""
-        if update.pool is not None:  # Its sealer limits what each guest claims.
+        if update.aggregate is not None:  # Its sealer limits what each guest claims.
             return not self.genesis.is_public
         return self.max_round_tokens is not None and update.num_tokens > self.max_round_tokens
 
@@ -302,7 +302,7 @@ class Roster:
 
     @cached_property
     def sealers(self) -> frozenset[bytes]:
-        """The keys whose nodes seal, and pool guests' updates."""
+        """The keys whose nodes seal, and aggregate guests' updates."""
         return self.named_sealers - self.removed_sealers.keys() - self.banned
 
     @cached_property

@@ -6,8 +6,8 @@ differs from the last one. Only the workers' `Tally.latest` affects the model, b
 sealer. The workers' tokens decide when training ends.
 
 An update in the history is either *sealed*, which means that it counts, or removed by the admin. Workers are named by
-their public keys. A *pool* is the sum of guests' updates. It is booked twice: as one update of the worker
-`derive_pool_key(sealer)`, and to each guest that it lists. A *page* is 256 consecutive updates of the history.
+their public keys. An *aggregate* is the sum of guests' updates. It is booked twice: as one update of the worker
+`derive_aggregate_key(sealer)`, and to each guest that it lists. A *page* is 256 consecutive updates of the history.
 """
 
 from __future__ import annotations
@@ -46,18 +46,18 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
 
     Attributes:
         latest: The sealed update that comes last in the history, or the last removed one if none is sealed. For a
-            guest, it is the pool after `Update.narrow_to`.
+            guest, it is the aggregate after `Update.narrow_to`.
         last_id: The id of that update.
         last_position: The position of that update in the history.
         num_records: The number of sealed records that name this key.
-        num_updates: The number of sealed updates. A pool may list a guest without holding an update of it.
+        num_updates: The number of sealed updates. An aggregate may list a guest without holding an update of it.
         num_removed: The number of removed updates.
         num_averaged: The number of sealed updates that count in part, because a partition has given them rivals.
         num_discarded: The number of sealed updates whose share is 0.
         num_tokens: The number of tokens of the sealed updates.
         num_discarded_tokens: How many of those tokens are in updates whose share is 0.
         max_seq: The highest sequence number, even of an update that no longer counts.
-        was_established: Whether any pool has listed the guest as established.
+        was_established: Whether any aggregate has listed the guest as established.
         invites: The public keys of the invites that the worker has used.
         retracted: The ids of the worker's last few retracted updates.
     """
@@ -88,10 +88,10 @@ class Tallies(msgspec.Struct, frozen=True):
 
     Attributes:
         workers: The tally of each worker that has an update, by `Update.worker`. Together they count each token once.
-        guests: The tally of each guest that a pool lists, by the guest's public key.
+        guests: The tally of each guest that an aggregate lists, by the guest's public key.
         page_delta_bytes: The total size of the distinct deltas on each page.
         has_dropped_guests: Whether `guests` has ever exceeded its limit, and so may be incomplete.
-        banned_guest_tokens: The exact tokens that each banned key has in the pools that count. This is a cache, to
+        banned_guest_tokens: The exact tokens that each banned key has in the aggregates that count. This is a cache, to
             which `Manifest.count_banned_tokens` adds keys, and which `update_tallies` keeps up to date.
     """
 
@@ -116,10 +116,10 @@ def count_delta_bytes(records: Iterable[Record]) -> int:
     return sum(sizes.values())
 
 
-def count_pooled_tokens(totals: dict[bytes, int], entry: Entry, sign: int) -> None:
-    """If `entry` is a pool that counts, add or subtract the tokens of those of its guests that `totals` has."""
+def count_aggregated_tokens(totals: dict[bytes, int], entry: Entry, sign: int) -> None:
+    """If `entry` is an aggregate that counts, add or subtract the tokens of those of its guests that `totals` has."""
     if entry.removal is None and entry.record.share > 0:
-        for guest in entry.record.body.pool or ():
+        for guest in entry.record.body.aggregate or ():
             if guest.key in totals:
                 totals[guest.key] += sign * guest.num_tokens
 
@@ -143,15 +143,15 @@ def update_tallies(
     def iter_bookings(entry: Entry) -> Iterator[tuple[_Editor, _Booking]]:
         body = entry.record.body
         yield workers, _Booking(body.worker, entry, body, 1)
-        for guest in body.pool or ():
+        for guest in body.aggregate or ():
             yield guests, _Booking(guest.key, entry, body.narrow_to(guest), guest.num_updates)
 
     for entry in left:
-        count_pooled_tokens(banned_guest_tokens, entry, -1)
+        count_aggregated_tokens(banned_guest_tokens, entry, -1)
         for editor, booking in iter_bookings(entry):
             editor.subtract(booking)
     for entry in entered:
-        count_pooled_tokens(banned_guest_tokens, entry, 1)
+        count_aggregated_tokens(banned_guest_tokens, entry, 1)
         for editor, booking in iter_bookings(entry):
             editor.add(booking)
         if len(guests.tallies) > MAX_GUEST_TALLIES:
@@ -208,7 +208,7 @@ class _Editor:
             self.tallies[key] = Tally(latest=update, last_id=entry.record.id, last_position=entry.position)
         tally = self._edit(key)
         tally.max_seq = max(tally.max_seq, update.seq)
-        if update.worker != key and update.pool is not None and update.pool[0].is_established:
+        if update.worker != key and update.aggregate is not None and update.aggregate[0].is_established:
             tally.was_established = True
         if update.proof is not None and update.proof.invite not in tally.invites:
             tally.invites |= {update.proof.invite}
@@ -256,7 +256,7 @@ class _Editor:
 
 def _count(tally: Tally, booking: _Booking, sign: int) -> None:
     def shift(total: int, amount: int) -> int:
-        # A guest's tally that has started again from zero lacks the older pools, which may still be subtracted.
+        # A guest's tally that has started again from zero lacks the older aggregates, which may still be subtracted.
         return max(0, total + sign * amount)
 
     _, entry, update, num_updates = booking

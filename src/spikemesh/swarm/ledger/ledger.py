@@ -28,6 +28,7 @@ from itertools import islice
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.notices import Notice
+from spikemesh.public.guest.outbox import OUTBOX_KEY, Outbox
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes, encode_roster
 from spikemesh.swarm.codec.pages import PageIndex
@@ -50,7 +51,6 @@ from spikemesh.swarm.crdt.tallies import count_delta_bytes
 from spikemesh.swarm.ledger.archive import Archive
 from spikemesh.swarm.ledger.chunks import WeightsView
 from spikemesh.swarm.ledger.database_state import TALLIES_KEY, SavedLedger, encode_tallies, encode_totals
-from spikemesh.swarm.ledger.outbox import OUTBOX_KEY, Outbox
 from spikemesh.swarm.ledger.pending_manifest import Staging
 from spikemesh.swarm.ledger.pins import Review, SumCheck, review_change
 from spikemesh.swarm.ledger.recent_replicas import RecentReplicas

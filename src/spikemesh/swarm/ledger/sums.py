@@ -56,8 +56,8 @@ class StoredSums:
             raise InvalidData(f"the blob ({len(blob)} bytes) is not the record's delta ({update.delta_bytes} bytes)")
         delta = self._read_delta(blob)
         # A delta may also carry *buffers*, such as BatchNorm statistics. Screening would not show what they do.
-        if delta.buffers and update.pool is not None:
-            raise InvalidData("a pool must not carry buffers")
+        if delta.buffers and update.aggregate is not None:
+            raise InvalidData("an aggregate must not carry buffers")
         decode_buffers(delta.buffers, self._buffer_specs)
         return delta
 

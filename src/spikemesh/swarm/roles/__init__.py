@@ -5,7 +5,8 @@ Modules:
     sealer: A sealer signs manifests.
     scorer: A sealer scores the merged model for the validation curve.
     late_reset: A sealer keeps the updates that it has sealed while a decision of the admin was on its way.
-    pooler: In a public run, a sealer also publishes the updates of *guests*, the workers without an invite, as pools.
+    aggregator: In a public run, a sealer also publishes the updates of *guests*, the workers without an invite, as
+        aggregates.
     guest_queue, guest_places, guest_log: Which of those updates a sealer takes, and what has become of them.
     schedule: When a sealer closes its batches, and when its guests hand over their updates.
     submitter: A guest checks in with a sealer, and delivers its updates.

@@ -59,15 +59,15 @@ class SyncBackend(Protocol):
 
 
 class GuestInbox(Protocol):
-    """Where a sealer's `Service` hands in the updates of *guests*, the workers without an invite. See `Pooler`."""
+    """Where a sealer's `Service` hands in the updates of *guests*, the workers without an invite. See `Aggregator`."""
 
     @property
     def is_active(self) -> bool:
         """Whether this node is a sealer that takes updates now. Call `submit` only if it is."""
 
     @property
-    def place_holders(self) -> Collection[bytes]:
-        """The guests that have a place, in the order in which they got it."""
+    def slot_holders(self) -> Collection[bytes]:
+        """The guests that have a slot, in the order in which they got it."""
 
     def is_established(self, key: bytes) -> bool:
         """Return whether a guest's updates have earned it priority over new keys."""
@@ -96,7 +96,7 @@ class NodeContext:
         events: Takes the notices for the node's user.
         offload: `await offload(work, *args)` runs blocking work outside the event loop.
         has_admin_key: Whether the node can sign decisions.
-        pooler: Takes guests' updates. None unless the run is public and the node has the means to screen them.
+        aggregator: Takes guests' updates. None unless the run is public and the node has the means to screen them.
         has_started: Set once the node has tried to catch up with its known peers and its buckets.
     """
 
@@ -110,7 +110,7 @@ class NodeContext:
     events: EventBus
     offload: Offload
     has_admin_key: bool = False
-    pooler: GuestInbox | None = None
+    aggregator: GuestInbox | None = None
     has_started: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
@@ -124,4 +124,4 @@ class NodeContext:
 
     def is_established(self, key: bytes) -> bool:
         """Return whether this node is a sealer at which the guest with this key is established."""
-        return self.pooler is not None and self.pooler.is_established(key)
+        return self.aggregator is not None and self.aggregator.is_established(key)

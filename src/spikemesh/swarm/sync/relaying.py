@@ -2,7 +2,7 @@
 
 A node uploads to only a few non-members at a time, and tells all others that it is busy (see `uploads`). A guest
 therefore asks one peer after another, until one delivers. The parts of a large blob are checked against a member's list
-of their hashes, so a guest that lies is found out with its first part. See docs/design/pooling.md.
+of their hashes, so a guest that lies is found out with its first part. See docs/design/aggregation.md.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ MAX_LANES = 4
 def compute_patience_s(num_bytes: int) -> float:
     """Return how long a guest looks for a blob before its requests become urgent.
 
-    It is about the time between two pools of this size. That is far longer than a pool normally takes to reach all
-    guests, and short enough that a guest which always waits this long does not fall behind.
+    It is about the time between two aggregates of this size. That is far longer than an aggregate normally takes to
+    reach all guests, and short enough that a guest which always waits this long does not fall behind.
     """
     return min(num_bytes / PATIENCE_BYTES_PER_S, MAX_PATIENCE_S)
 

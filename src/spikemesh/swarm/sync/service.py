@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, InvalidData, UnsupportedFormat
 from spikemesh.swarm.codec import (
-    MAX_OTHER_SEALERS,
+    MAX_OTHER_AGGREGATORS,
     MAX_PART_BYTES,
     PART_BYTES,
     BlobPart,
@@ -136,19 +136,19 @@ class Service:
                 return Refusal(reason="kind", text=f"a {type(message).__name__} is not a request")
 
     def _take_submission(self, peer_id: bytes, submission: Submission) -> Message:
-        pooler = self._context.pooler
-        if pooler is None or not pooler.is_active:
+        aggregator = self._context.aggregator
+        if aggregator is None or not aggregator.is_active:
             return Refusal(reason="not sealer", text="this node does not take the updates of guests now")
         # A flood may have pushed the guest out of the peer table, but its connection is still open.
         peer = self._peers.get(peer_id)
-        receipt = pooler.submit(peer_id, submission, PeerAddress(id=peer_id) if peer is None else peer.address)
+        receipt = aggregator.submit(peer_id, submission, PeerAddress(id=peer_id) if peer is None else peer.address)
         if receipt.state == "full":
-            return replace(receipt, other_sealers=tuple(map(to_peer_info, self._list_sealers())))
+            return replace(receipt, other_aggregators=tuple(map(to_peer_info, self._list_sealers())))
         return receipt
 
     def _list_sealers(self) -> list[PeerAddress]:
         """Return the addresses of the first few sealers, other than this node."""
-        sealers = map(self._peers.get, self._ledger.records.sealers_in_turn[:MAX_OTHER_SEALERS])
+        sealers = map(self._peers.get, self._ledger.records.sealers_in_turn[:MAX_OTHER_AGGREGATORS])
         return [sealer.own_address for sealer in sealers if sealer is not None and sealer.own_address is not None]
 
     def _refuse_other_run(self) -> Refusal:

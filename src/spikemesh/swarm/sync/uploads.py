@@ -3,7 +3,7 @@
 If a sealer served all guests at once, each would get so little of its link that all requests would time out. A node
 therefore has only a few *upload permits*. A guest that finishes quickly can pass the blob on, so the number of sources
 doubles again and again. A guest also uploads no more than it downloads, including its own updates, which spreads the
-traffic evenly. `relaying` is the side that downloads. See docs/design/pooling.md.
+traffic evenly. `relaying` is the side that downloads. See docs/design/aggregation.md.
 """
 
 from __future__ import annotations
@@ -120,14 +120,14 @@ class Uploads:
             return True
 
         # If all guests took turns, none would have a whole blob, and could pass it on, until all have. The one with the
-        # oldest place therefore keeps its permit. The others take turns with the second, in case it stalls.
-        pooler = self._context.pooler
-        placed = () if pooler is None else pooler.place_holders
+        # oldest slot therefore keeps its permit. The others take turns with the second, in case it stalls.
+        aggregator = self._context.aggregator
+        placed = () if aggregator is None else aggregator.slot_holders
         rivals = [key for key in placed if key == peer_id or key in self._permits]
         oldest = max(rivals, key=self._is_established, default=None)
 
         def compute_rank(key: bytes, current_use_s: float) -> tuple[bool, bool, bool, float]:
-            """Established guests come first, and then newcomers with a place. Ties go to the key served least."""
+            """Established guests come first, and then newcomers with a slot. Ties go to the key served least."""
             is_established = self._is_established(key)
             use_s = self._earlier_use_s.get(key, 0.0) + current_use_s
             return is_established, is_established or key in rivals, key == oldest, -use_s

@@ -10,7 +10,7 @@ TIMEOUT_S = 120.0
 
 
 def ask_for_name() -> str:
-    """Return a name that fits into the credits of a pool, or an empty string if the user gives none."""
+    """Return a name that fits into the credits of an aggregate, or an empty string if the user gives none."""
     print("Choose the name under which your work is credited. It is public, and may be published.")
     while True:
         print("Name (or press Enter for none): ", end="", flush=True)

@@ -100,8 +100,8 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     bytes_per_s: float | None = None
     guest: dict[str, float] | None = None
     """On a guest, the numeric fields of `GuestStatistics`."""
-    pooling: dict[str, float] | None = None
-    """On a sealer of a public run, the numeric fields of `PoolingStatistics`."""
+    aggregator: dict[str, float] | None = None
+    """On a sealer of a public run, the numeric fields of `AggregatorStatistics`."""
     metrics: dict[str, float] = {}
     """The numbers that the latest training step has reported, by name."""
     numbers: dict[str, float] = {}
@@ -232,7 +232,7 @@ def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -
         tokens_per_s=training.tokens_per_s if training else None,
         bytes_per_s=training.bytes_per_s if training else None,
         guest=_select_numbers(stats.guest) if stats.guest else None,
-        pooling=_select_numbers(stats.pooling) if stats.pooling else None,
+        aggregator=_select_numbers(stats.aggregator) if stats.aggregator else None,
         metrics=training.metrics if training else {},
         numbers=numbers,
     )

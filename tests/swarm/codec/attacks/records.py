@@ -14,12 +14,12 @@ from spikemesh.swarm.codec.records import DOMAIN
 from spikemesh.swarm.crdt import Update
 from tests.swarm.codec.examples import (
     ADMIN,
+    AGGREGATE,
     AUTHOR,
     ENTRIES,
     INVITE,
     INVITE_KEY,
     KEY,
-    POOL,
     PROOF,
     RUN_ID,
     UPDATE,
@@ -45,26 +45,26 @@ def attacks() -> Iterator[tuple[str, bytes]]:
     yield "as a map", sign(msgspec.msgpack.encode(VALID))
     for length in range(len(VALID)):
         yield f"only {length} fields", sign(msgspec.msgpack.encode([*VALID.values()][:length]))
-    for name, fields in _list_invalid_pools():
-        yield f"pool with {name}", sign(msgspec.msgpack.encode(replace(POOL.body, **fields)))
+    for name, fields in _list_invalid_aggregates():
+        yield f"aggregate with {name}", sign(msgspec.msgpack.encode(replace(AGGREGATE.body, **fields)))
     yield from _encoding_attacks()
 
 
-def _list_invalid_pools() -> Iterator[tuple[str, dict[str, Any]]]:
+def _list_invalid_aggregates() -> Iterator[tuple[str, dict[str, Any]]]:
     used, demoted = ENTRIES
     crowd = [replace(demoted, key=number.to_bytes(32, "big")) for number in range(257)]
-    yield "no entries", {"pool": (), "num_tokens": 0}
-    yield "too many entries", {"pool": crowd, "num_tokens": 0}
-    yield "descending keys", {"pool": (demoted, used)}
-    yield "a key twice", {"pool": (used, used), "num_tokens": 2 * used.num_tokens}
+    yield "no entries", {"aggregate": (), "num_tokens": 0}
+    yield "too many entries", {"aggregate": crowd, "num_tokens": 0}
+    yield "descending keys", {"aggregate": (demoted, used)}
+    yield "a key twice", {"aggregate": (used, used), "num_tokens": 2 * used.num_tokens}
     yield "a proof", {"proof": PROOF}
     yield "more tokens than its entries", {"num_tokens": used.num_tokens + 1}
-    yield "tokens without updates", {"pool": (replace(used, num_updates=0),)}
+    yield "tokens without updates", {"aggregate": (replace(used, num_updates=0),)}
     yield (
         "negative tokens",
-        {"pool": (used, replace(demoted, num_updates=1, num_tokens=-used.num_tokens)), "num_tokens": 0},
+        {"aggregate": (used, replace(demoted, num_updates=1, num_tokens=-used.num_tokens)), "num_tokens": 0},
     )
-    yield "an unknown field in an entry", {"pool": ([*msgspec.structs.astuple(used), 0],)}
+    yield "an unknown field in an entry", {"aggregate": ([*msgspec.structs.astuple(used), 0],)}
     invalid_values = {
         "key": (b"", bytes(31), bytes(33), "x" * 32),
         "seq": (0, (1 << 48) + 1),
@@ -78,7 +78,7 @@ def _list_invalid_pools() -> Iterator[tuple[str, dict[str, Any]]]:
     }
     for field, values in invalid_values.items():
         for value in values:
-            yield f"{field} = {value!r:.60}", {"pool": (replace(used, **{field: value}),)}
+            yield f"{field} = {value!r:.60}", {"aggregate": (replace(used, **{field: value}),)}
 
 
 def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
@@ -117,7 +117,7 @@ def _encoding_attacks() -> Iterator[tuple[str, bytes]]:
     yield "only a signature", valid[:64]
     yield "signature of another message", KEY.sign(body) + body
     yield "no signature", bytes(64) + body
-    yield "signature of another record", POOL.wire[:64] + body
+    yield "signature of another record", AGGREGATE.wire[:64] + body
     s = int.from_bytes(valid[32:64], "little") + GROUP_ORDER
     yield "the same signature, unreduced", valid[:32] + s.to_bytes(32, "little") + body
     yield "trailing byte, signed", sign(body + b"\0")

@@ -57,7 +57,7 @@ class _Story:
             self.train: 20,
             self.seal: 9,
             self.moderate: 10,
-            self.publish_pool: 5,
+            self.publish_aggregate: 5,
             self.replay: 6,
             self.forge: 6,
             self.publish_unwanted: 3,
@@ -107,8 +107,8 @@ class _Story:
         if sealers:
             self.world.seal(self.rng.choice(sealers))
 
-    def publish_pool(self) -> None:
-        """Let two nodes pool the updates of some guests. A dishonest node signs a pool even if it is no sealer."""
+    def publish_aggregate(self) -> None:
+        """Let two nodes aggregate the updates of some guests. A dishonest node signs an aggregate even if it is no sealer."""
         for node in self.rng.sample(self.nodes, 2):
             if node.is_sealer or node in self.dishonest:
                 guests = self.rng.sample(GUESTS, self.rng.randint(1, 2))

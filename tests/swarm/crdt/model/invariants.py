@@ -131,8 +131,8 @@ def _check_tail(change: Change) -> None:
         require(not is_repeated, 7, "a sealed or retracted delta counts again for its signer")
         if rules.is_exempt(work):
             continue
-        if work.is_pool:
-            require(work.signer not in rules.removed_sealers, 8, "a removed sealer's pool counts")
+        if work.is_aggregate:
+            require(work.signer not in rules.removed_sealers, 8, "a removed sealer's aggregate counts")
         require(rules.is_welcome(work), 6, "an update counts although a decision excludes it")
 
 
@@ -205,12 +205,12 @@ def _check_late_updates_are_reported(change: Change) -> None:
     reported = {finding.key for finding in change.findings if finding.finding == "sealed_after_ban"}
     for key, position in last_positions.items():
         work = history[position]
-        is_excluded = key in rules.banned if work.is_pool else not rules.is_welcome(work)
+        is_excluded = key in rules.banned if work.is_aggregate else not rules.is_welcome(work)
         if not is_excluded:
             require(key.hex() not in reported, 5, "a welcome update is reported as late")
             continue
         bans = [order for order in rules.orders if (order.banned or order.revoked) and order.excludes(work)]
-        if work.is_pool or key in rules.named:  # A revocation alone does not exclude a guest or a sealer.
+        if work.is_aggregate or key in rules.named:  # A revocation alone does not exclude a guest or a sealer.
             bans = [order for order in rules.orders if key in order.banned]
         is_late = any(position >= order.num_updates and work.id not in order.exempt for order in bans)
         require(is_late == (key.hex() in reported), 5, "the report of an update that was sealed after a ban is wrong")

@@ -95,15 +95,15 @@ def _ignore_rollbacks(self: Manifest, record: Record) -> bool:
     return _leaves_room_for(self, Record(record.id, body, record.wire))
 
 
-def _admit_pools_of_removed_sealers(self: Roster, record: Record) -> bool:
+def _admit_aggregates_of_removed_sealers(self: Roster, record: Record) -> bool:
     body = record.body
-    if body.pool is not None and body.signer in self.removed_sealers:
+    if body.aggregate is not None and body.signer in self.removed_sealers:
         return body.signer not in self.banned
     return _admits(self, record)
 
 
-def _refuse_pools_with_banned_guests(self: Roster, record: Record) -> bool:
-    return _admits(self, record) and (record.body.pool is None or self.banned.isdisjoint(record.body.counts))
+def _refuse_aggregates_with_banned_guests(self: Roster, record: Record) -> bool:
+    return _admits(self, record) and (record.body.aggregate is None or self.banned.isdisjoint(record.body.counts))
 
 
 def _yield_each_listing(self: Manifest, other: Manifest) -> Iterator[Record]:
@@ -131,16 +131,18 @@ MUTATIONS = {
     "any decision may exempt an update": patch.object(Roster, "exempts", _let_any_decision_exempt),
     "decisions replace each other": patch.object(Roster, "insert", _replace_rival_bans),
     "a ban does not filter the tail": patch.object(RecordSet, "with_decisions", _keep_tail),
-    "a guest's ban keeps the whole pool out": patch.object(Roster, "admits", _refuse_pools_with_banned_guests),
-    "a guest's pools are not retracted": patch.object(Update, "involves", lambda self, keys: self.signer in keys),
+    "a guest's ban keeps the whole aggregate out": patch.object(
+        Roster, "admits", _refuse_aggregates_with_banned_guests
+    ),
+    "a guest's aggregates are not retracted": patch.object(Update, "involves", lambda self, keys: self.signer in keys),
     "losing updates do not return": patch.object(RecordSet, "with_manifest", _drop_losing_updates),
     "a retracted delta may be replayed": patch.object(Manifest, "leaves_room_for", _forget_retracted_deltas),
     "updates from before a rollback count": patch.object(Manifest, "leaves_room_for", _ignore_rollbacks),
-    "a removed sealer's pools count": patch.object(Roster, "admits", _admit_pools_of_removed_sealers),
+    "a removed sealer's aggregates count": patch.object(Roster, "admits", _admit_aggregates_of_removed_sealers),
     "an update that is listed twice counts twice": patch.object(Manifest, "iter_changed", _yield_each_listing),
     "a reset may build on a wrong sum": patch.object(admin, "check_reset", lambda *args, force: None),
     "a lost retraction is not reported": patch.object(audit, "_find_lost_removals", _find_nothing),
     "a lost removal of a sealer is not reported": patch.object(audit, "_find_remaining_sealers", _find_nothing),
     "an update sealed after a ban is not reported": patch.object(audit, "_find_late_updates", _find_nothing),
-    "a pool sealed after a ban is not reported": patch.object(audit, "_find_late_pools", _find_nothing),
+    "an aggregate sealed after a ban is not reported": patch.object(audit, "_find_late_aggregates", _find_nothing),
 }

@@ -27,7 +27,7 @@ INVITES = {"default": DEFAULT, "a": b"invite a", "b": b"invite b"}
 
 
 class Work(NamedTuple):
-    """An update. `value` is its delta, and a pool has `guests`."""
+    """An update. `value` is its delta, and an aggregate has `guests`."""
 
     id: bytes
     signer: bytes
@@ -38,7 +38,7 @@ class Work(NamedTuple):
     clock: int
 
     @property
-    def is_pool(self) -> bool:
+    def is_aggregate(self) -> bool:
         return bool(self.guests)
 
     @property
@@ -90,7 +90,7 @@ class Order:
     def excludes(self, work: Work) -> bool:
         if work.signer in self.banned:
             return True
-        if work.is_pool:
+        if work.is_aggregate:
             return work.signer in self.removed_sealers
         return work.invite in self.revoked and work.signer not in self.revoked[work.invite]
 
@@ -150,7 +150,7 @@ class Rules:
         return any(self.is_kept(key, revoked) for revoked in self.revoked)
 
     def is_welcome(self, work: Work) -> bool:
-        if work.is_pool:
+        if work.is_aggregate:
             return work.signer in self.sealers
         return self.is_member(work.signer, work.invite)
 

@@ -19,7 +19,7 @@ from spikemesh.swarm.crdt import Decision, History, Manifest, Record, make_push,
 from spikemesh.swarm.crdt.moderation import Action, Rollback
 from spikemesh.swarm.crdt.sealing import seal
 from spikemesh.swarm.roles import admin
-from testbed.simulator.fixtures import describe_pool
+from testbed.simulator.fixtures import describe_aggregate
 from tests.swarm.crdt.builders import GENESIS, finish_decision, make_record
 from tests.swarm.crdt.model.invariants import Change, check_change, require
 from tests.swarm.crdt.model.node import Folder, read_sum, sign
@@ -85,7 +85,7 @@ class World:
             return
         view = node.view.with_work([self.works[record.id]])
         if view is not node.view and self.works[record.id].guests & view.rules.banned:
-            self.faults["pool with a banned guest"] += 1
+            self.faults["aggregate with a banned guest"] += 1
         self._change(node, node.folder.with_record(record), view)
 
     def offer_decisions(self, node: Node, decisions: Sequence[Decision]) -> None:
@@ -158,7 +158,7 @@ class World:
             delta_hash=value.to_bytes(32, "little"),
             rollback_id=rollback_id,
             clock=clock,
-            **(describe_pool(guests) if guests else {}),
+            **(describe_aggregate(guests) if guests else {}),
         )
         self.records.append(record)
         self.works[record.id] = Work(record.id, signer, frozenset(guests), invite, value, rollback_id, clock)

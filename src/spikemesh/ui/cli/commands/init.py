@@ -205,7 +205,7 @@ def init(
         )
     if run.read_genesis().is_public:
         # Every guest downloads a member's updates, whose rounds count steps. With a fast card, they would need several
-        # times the traffic of all pools. The organizer therefore trains in a second node, as a guest.
+        # times the traffic of all aggregates. The organizer therefore trains in a second node, as a guest.
         run.write_config(run.read_config().with_options({"train": False}))
     if inherited is not None:
         _print_inheritance(run, request, inherited)

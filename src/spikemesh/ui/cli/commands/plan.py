@@ -56,7 +56,8 @@ def plan(
     assignments: Annotated[list[str] | None, SET_OPTION] = None,
     workers: Annotated[int, typer.Option(min=1, max=10**9, help="Number of workers.")] = 10,
     public: Annotated[
-        bool, typer.Option("--public", help="Plan a public run, whose workers are guests. Sealers pool their updates.")
+        bool,
+        typer.Option("--public", help="Plan a public run, whose workers are guests. Sealers aggregate their updates."),
     ] = False,
     sealers: Annotated[
         int | None, typer.Option(min=1, max=1000, help="Number of sealers of a public run. Default: 1.")
@@ -114,7 +115,7 @@ def plan(
     from spikemesh.models.new_run import choose_model, refuse_unused_overrides
     from spikemesh.models.spiking.family import SpikingFamily
     from spikemesh.models.spiking.size import estimate_spiking_size
-    from spikemesh.swarm.pooling.link import HOME_LINK, parse_link
+    from spikemesh.public.aggregator.traffic import HOME_LINK, parse_link
     from spikemesh.ui.cli.render.public_plan import iter_capacity_rows, iter_public_advice, iter_sealer_rows
 
     if not public:
@@ -279,7 +280,10 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     if plan.sealers is None:
         yield "traffic per round", f"{traffic} down and on average as much up ({update} per update)"
     else:
-        yield "traffic per round", f"{traffic} of pools down, and up to as much up, including its update of {update}"
+        yield (
+            "traffic per round",
+            f"{traffic} of aggregates down, and up to as much up, including its update of {update}",
+        )
     if dataset is None:
         yield "  dataset", "not included, and neither is its cache. Pass --data or --data-gb"
     else:
@@ -337,7 +341,7 @@ def _iter_speedup_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
         speedups = ", ".join(f"{result.speedup:.1f} ({result.model})" for result in results)
         yield f"  {format_count(num_workers, worker)}", f"in {num_rounds} rounds: {speedups}"
     late = f"{LATE_SPEEDUP.num_workers} guests in {LATE_SPEEDUP.num_rounds} rounds: {LATE_SPEEDUP.speedup:.1f}"
-    yield "  with late pools", f"{late}, if pools take a whole round to arrive, as in a large swarm"
+    yield "  with late aggregates", f"{late}, if aggregates take a whole round to arrive, as in a large swarm"
     yield "source", f"{MEASURED_MODELS}, so they are no prediction for this run"
     most_workers = max(result.num_workers for result in MEASURED_SPEEDUPS)
     if plan.scenario.num_workers > most_workers:

@@ -20,9 +20,9 @@ from typing import Annotated
 import msgspec
 
 from spikemesh.errors import TicketError
+from spikemesh.public.status import REASONS, AggregatorStatistics, GuestStatistics
 from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_notices, format_age
-from spikemesh.run.monitor.pooling import REASONS, GuestStatistics, PoolingStatistics
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics, read_statistics
 from spikemesh.run.pause import read_pause
 from spikemesh.ui.cli.options import JSON_OPTION, NODE_ARGUMENT
@@ -53,7 +53,7 @@ MAX_SCREENED = 5
 ROLES = {
     "sealer": "sealer; this node seals updates",
     "member": "member",
-    "guest": "guest; a sealer screens your updates and publishes them in its pools",
+    "guest": "guest; a sealer screens your updates and publishes them in its aggregates",
     "follower": "follower; without an invite, this node cannot contribute",
     "invited": "waiting for the admin's confirmation of this node's invite",
     "revoked": "revoked; the admin has revoked the invite {invite}, so this node only follows the run",
@@ -135,8 +135,8 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield from _build_swarm_rows(stats, is_running=is_running, age_s=age_s)
     if stats.guest is not None:
         yield from _build_guest_rows(stats.guest)
-    if stats.pooling is not None:
-        yield from _build_pooling_rows(stats.pooling)
+    if stats.aggregator is not None:
+        yield from _build_aggregator_rows(stats.aggregator)
     for notice in find_notices(stats, is_running=is_running):
         yield notice.level, re.sub(r"(?<= )FOLDER\b", lambda _: quote_path(folder), str(notice))
     yield from _build_resource_rows(stats)
@@ -159,8 +159,12 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
     names = {peer.id: f"{peer.id[:10]} {peer.name}".strip() for peer in stats.peers}
     names[stats.id] = "you"
     num_workers = format_count(stats.num_workers, "worker")
-    pools = f"; {stats.num_pooled_updates} in {format_count(stats.num_pools, 'pool')}" if stats.num_pools else ""
-    yield "updates", f"{stats.num_trained_updates} by {num_workers}, {stats.num_own_updates} yours{pools}"
+    aggregates = (
+        f"; {stats.num_aggregated_updates} in {format_count(stats.num_aggregates, 'aggregate')}"
+        if stats.num_aggregates
+        else ""
+    )
+    yield "updates", f"{stats.num_trained_updates} by {num_workers}, {stats.num_own_updates} yours{aggregates}"
     if stats.workers:
         shares = []
         for worker in stats.workers[:MAX_WORKERS]:
@@ -218,15 +222,15 @@ def _build_guest_rows(guest: GuestStatistics) -> Iterator[tuple[str, str]]:
         yield "", f"the last unused update did not count because {REASONS[guest.last_reason].cause}"
 
 
-def _build_pooling_rows(pooling: PoolingStatistics) -> Iterator[tuple[str, str]]:
-    guests = f"{pooling.num_guests} known, {pooling.num_established} established"
-    queued = format_count(pooling.num_queued, "update")
-    yield "guests", f"{guests}; {queued} queued, {format_count(pooling.num_pools, 'pool')} published"
-    places = f"{pooling.num_placed} of {pooling.num_places} taken, {pooling.num_waiting} waiting"
-    yield "places", f"{places} (assuming {pooling.link} Mbit/s down/up, see `join --link`)"
-    if pooling.num_recent:
-        yield "work used", pooling.describe_use()
-    screened = [guest for guest in pooling.screened if guest.is_current]
+def _build_aggregator_rows(aggregator: AggregatorStatistics) -> Iterator[tuple[str, str]]:
+    guests = f"{aggregator.num_guests} known, {aggregator.num_established} established"
+    queued = format_count(aggregator.num_queued, "update")
+    yield "guests", f"{guests}; {queued} queued, {format_count(aggregator.num_aggregates, 'aggregate')} published"
+    places = f"{aggregator.num_taken_slots} of {aggregator.num_slots} taken, {aggregator.num_waiting} waiting"
+    yield "places", f"{places} (assuming {aggregator.link} Mbit/s down/up, see `join --link`)"
+    if aggregator.num_recent:
+        yield "work used", aggregator.describe_use()
+    screened = [guest for guest in aggregator.screened if guest.is_current]
     for index, guest in enumerate(screened[:MAX_SCREENED]):
         label = "screened out" if index == 0 else ""
         name = f"{guest.id[:10]} {escape_name(guest.name)}".strip()

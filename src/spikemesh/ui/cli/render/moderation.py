@@ -146,7 +146,7 @@ def _describe_removal(preview: Outcome) -> Iterator[str]:
 
 def _describe_removed_guests(guests: Sequence[GuestWork]) -> Iterator[str]:
     if guests:
-        yield f"the removed pools hold the work of {format_count(len(guests), 'guest')}:"
+        yield f"the removed aggregates hold the work of {format_count(len(guests), 'guest')}:"
     for guest in guests[:MAX_LISTED_GUESTS]:
         work = f"{format_count(guest.num_updates, 'update')}, {guest.num_tokens:,} tokens"
         yield f"  {guest.key[:ID_DIGITS]} {escape_name(guest.name)}: {work}"

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from spikemesh.lm.plan.aggregator import RELAYED_SHARE, AggregatorPlan
 from spikemesh.lm.plan.planner import RunPlan, plan_run
-from spikemesh.lm.plan.sealer import RELAYED_SHARE, SealerPlan
 from spikemesh.lm.presets import Preset
 from spikemesh.utils.units import format_bytes, format_count, format_duration
 
@@ -21,38 +21,38 @@ def iter_capacity_rows(preset: Preset, plan: RunPlan) -> Iterator[tuple[str, str
     assert sealers is not None
     num_sealers = sealers.num_sealers
 
-    def replan(count: int, round_s: float | None) -> SealerPlan:
+    def replan(count: int, round_s: float | None) -> AggregatorPlan:
         changed = preset._replace(outer=replace(preset.outer, round_s=round_s))
         result = plan_run(changed, replace(plan.scenario, num_sealers=count)).sealers
         assert result is not None
         return result
 
-    def describe(option: SealerPlan) -> str:
-        return f"{format_count(option.num_places, 'guest')} in rounds of {format_duration(option.round_s)}"
+    def describe(option: AggregatorPlan) -> str:
+        return f"{format_count(option.num_slots, 'guest')} in rounds of {format_duration(option.round_s)}"
 
-    yield "places", f"{describe(sealers)}, with {format_count(num_sealers, 'sealer')} at {plan.scenario.link} Mbit/s"
-    yield "  if a member trains", f"{sealers.num_places_with_member:,}, because its own updates also need the upload"
+    yield "slots", f"{describe(sealers)}, with {format_count(num_sealers, 'sealer')} at {plan.scenario.link} Mbit/s"
+    yield "  if a member trains", f"{sealers.num_slots_with_member:,}, because its own updates also need the upload"
 
-    # Suggest the shortest rounds that carry all guests, or twice as many if all have a place already.
-    num_wanted = sealers.num_places + (plan.num_waiting or sealers.num_places)
+    # Suggest the shortest rounds that carry all guests, or twice as many if all have a slot already.
+    num_wanted = sealers.num_slots + (plan.num_waiting or sealers.num_slots)
     options = {round_s: replan(num_sealers, round_s) for round_s in ROUND_LENGTHS_S}
-    best_s = max(options, key=lambda round_s: min(options[round_s].num_places, num_wanted))
-    if options[best_s].num_places > sealers.num_places:
+    best_s = max(options, key=lambda round_s: min(options[round_s].num_slots, num_wanted))
+    if options[best_s].num_slots > sealers.num_slots:
         yield "with longer rounds", f"{describe(options[best_s])} (--set outer.round_s={best_s})"
     yield (
         "with another sealer",
         f"{describe(replan(num_sealers + 1, preset.outer.round_s))}, and the run continues while one is offline",
     )
     relayed = format_bytes(round(86_400 * sealers.relay_bytes_per_s))
-    yield "with your own relay", "no more places, but guests escape the rate limits of the public relays"
+    yield "with your own relay", "no more slots, but guests escape the rate limits of the public relays"
     yield "  its traffic", f"{relayed} per day each way, if {RELAYED_SHARE:.0%} of the pairs cannot connect directly"
 
 
 def iter_sealer_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     sealers = plan.sealers
     assert sealers is not None
-    pool = f"{format_bytes(sealers.pool_bytes)} from {format_count(sealers.batch_updates, 'update')}"
-    yield "pool", f"{pool}, once per round"
+    aggregate = f"{format_bytes(sealers.aggregate_bytes)} from {format_count(sealers.cohort_updates, 'update')}"
+    yield "aggregate", f"{aggregate}, once per round"
     yield "compute", f"{sealers.time_share:.0%} of its time, with one core and a worker's device"
     down = format_bytes(round(86_400 * sealers.download_bytes_per_s))
     up = format_bytes(round(86_400 * sealers.upload_bytes_per_s))
@@ -62,7 +62,7 @@ def iter_sealer_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "device memory", f"{format_bytes(sealers.device_bytes)} on a GPU, one sequence at a time in half precision"
     yield "host memory", f"{format_bytes(sealers.host_bytes)} with a GPU"
     disk = format_bytes(plan.follower_disk_bytes + sealers.scratch_bytes)
-    yield "disk", f"{disk}, of which {format_bytes(sealers.scratch_bytes)} for pooling"
+    yield "disk", f"{disk}, of which {format_bytes(sealers.scratch_bytes)} for aggregator"
 
 
 def iter_public_advice(plan: RunPlan) -> Iterator[str]:
@@ -72,11 +72,11 @@ def iter_public_advice(plan: RunPlan) -> Iterator[str]:
     if plan.num_waiting:
         yield (
             f"Warning: {format_count(plan.num_waiting, 'guest')} would wait without training. All figures are for the "
-            f"{sealers.num_places:,} that have a place. The section Capacity says how to add more."
+            f"{sealers.num_slots:,} that have a slot. The section Capacity says how to add more."
         )
     if timing.round_s > sealers.slowdown * sealers.round_s:
         yield (
-            f"Guests cannot keep up with the pools, because of their {timing.bottleneck}, so these times include their "
+            f"Guests cannot keep up with the aggregates, because of their {timing.bottleneck}, so these times include their "
             "pauses. To avoid that, raise outer.round_s."
         )
     if plan.is_capped:
@@ -85,7 +85,7 @@ def iter_public_advice(plan: RunPlan) -> Iterator[str]:
             "that, raise the budget (--tokens) or lower outer.round_s."
         )
     if sealers.is_stretched:
-        yield "The sealers' speed sets the length of a round, because they spend at most half of their time on pooling."
+        yield "The sealers' speed sets the length of a round, because they spend at most half of their time on aggregation."
     if sealers.slowdown > 1:
         yield (
             "The sealers' connections cannot keep up with these rounds, so these times assume that the run slows down "

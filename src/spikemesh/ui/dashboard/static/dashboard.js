@@ -91,17 +91,17 @@ function showGuest() {
   ]);
 }
 
-function showPooling() {
-  const { pooling, is_running: isRunning } = state.node;
-  byId("pooling-section").hidden = !pooling;
-  if (!pooling) return;
-  showFacts("pooling", [
-    ["Round", formatDuration(pooling.round_s), isRunning && `ends in ${formatDuration(pooling.round_left_s)}`],
-    isRunning && ["Updates queued", whole.format(pooling.num_queued), "for the next pool"],
-    ["Pools published", whole.format(pooling.num_pools)],
-    isRunning && ["Places taken", `${pooling.num_placed} of ${pooling.num_places}`, `${pooling.num_waiting} waiting`],
-    ["Guests known", whole.format(pooling.num_guests), `${whole.format(pooling.num_established)} established`],
-    pooling.num_recent && ["Work used", formatPercent(pooling.num_recent_used / pooling.num_recent), "recently"],
+function showAggregator() {
+  const { aggregator, is_running: isRunning } = state.node;
+  byId("aggregator-section").hidden = !aggregator;
+  if (!aggregator) return;
+  showFacts("aggregator", [
+    ["Round", formatDuration(aggregator.round_s), isRunning && `ends in ${formatDuration(aggregator.round_left_s)}`],
+    isRunning && ["Updates queued", whole.format(aggregator.num_queued), "for the next aggregate"],
+    ["Aggregates published", whole.format(aggregator.num_aggregates)],
+    isRunning && ["Places taken", `${aggregator.num_taken_slots} of ${aggregator.num_slots}`, `${aggregator.num_waiting} waiting`],
+    ["Guests known", whole.format(aggregator.num_guests), `${whole.format(aggregator.num_established)} established`],
+    aggregator.num_recent && ["Work used", formatPercent(aggregator.num_recent_used / aggregator.num_recent), "recently"],
   ]);
 }
 
@@ -118,7 +118,7 @@ function showNode() {
   showWarnings();
   showSealers();
   showGuest();
-  showPooling();
+  showAggregator();
 
   const measured = state.metrics_log.findLast((sample) => sample.held_out_loss != null);
   const lossDetail = [
@@ -130,7 +130,7 @@ function showNode() {
     numbers.budget_tokens && `${counted}of ${formatCount(numbers.budget_tokens)}`,
     node.eta_s && `${formatDuration(node.eta_s)} left`,
   ];
-  const numTrainedUpdates = (numbers.num_updates ?? 0) - (numbers.num_pools ?? 0) + (numbers.num_pooled_updates ?? 0);
+  const numTrainedUpdates = (numbers.num_updates ?? 0) - (numbers.num_aggregates ?? 0) + (numbers.num_aggregated_updates ?? 0);
   const [validatedTokens, validationLoss] = state.validation_curve.points.at(-1) ?? [];
   showFacts("totals", [
     validatedTokens && ["Validation loss", formatLoss(validationLoss), `bpb at ${formatCount(validatedTokens)} tokens`],

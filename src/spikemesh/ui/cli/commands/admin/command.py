@@ -104,7 +104,7 @@ def sealer(
     force: Annotated[bool, OUTDATED_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
 ) -> None:
-    """Let a member's node seal updates and pool those of guests, or end that.
+    """Let a member's node seal updates and aggregate those of guests, or end that.
 
     The run continues without the admin while any sealer is online. A sealer is trusted with the weights, but cannot
     invite, ban or roll back. If your node has found a wrong sum, removing a sealer also returns to your newest restore
@@ -137,8 +137,8 @@ def members(
     and it chooses them itself, so identify a person by their invite.
 
     A guest appears once a sealer has used one of its updates. Its reputation is near 0 if its updates are noise, and
-    decides whether it is established, which frees it from the limits on new keys. Both are as of the last pool that
-    lists the guest. On a sealer, `spikemesh status` shows the current reputation of those whom it screens out.
+    decides whether it is established, which frees it from the limits on new keys. Both are as of the last aggregate
+    that lists the guest. On a sealer, `spikemesh status` shows the current reputation of those whom it screens out.
     """
     result = read_members(RunFolder.open_existing(folder))
     if as_json:
@@ -217,8 +217,8 @@ def log(
     """List a run's updates, oldest first.
 
     Each row shows who published an update, when, its size, and how it changed the loss. For the built-in model, that is
-    in bits per byte (bpb). Pass an update's ID to `spikemesh admin retract` or `spikemesh admin rollback`. A pool is
-    the sum of some guests' updates, which a sealer has published. `--json` lists that sealer and all guests.
+    in bits per byte (bpb). Pass an update's ID to `spikemesh admin retract` or `spikemesh admin rollback`. An aggregate
+    is the sum of some guests' updates, which a sealer has published. `--json` lists that sealer and all guests.
 
     \b
     Example:
@@ -256,7 +256,7 @@ def _format_row(entry: LogEntry, loss_scale: float, *, measure: bool) -> tuple[o
     worker = entry.worker[:ID_DIGITS]
     name = entry.name
     if entry.guests is not None:  # Next to these names, the sealer's key would be taken for a guest's, and banned.
-        worker = f"(pool of {format_count(len(entry.guests), 'guest')})"
+        worker = f"(aggregate of {format_count(len(entry.guests), 'guest')})"
         name = format_names([guest.name or guest.key[:ID_DIGITS] for guest in entry.guests])
     return (
         entry.id[:ID_DIGITS],
@@ -300,7 +300,7 @@ def ban(
     ticket needs a new one. If the invite belongs to one person, ban the invite.
     Banning a sealer also removes it, like `spikemesh admin sealer --remove`.
 
-    Guests' updates are added up in pools, which can only be removed as a whole. For a guest or a sealer, --retract
+    Guests' updates are added up in aggregates, which can only be removed as a whole. For a guest or a sealer, --retract
     therefore also removes other guests' work, and the command first lists whose.
 
     To undo the damage that an update has done, also use `spikemesh admin rollback`. Only the run's admin can ban.

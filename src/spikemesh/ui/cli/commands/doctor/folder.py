@@ -151,7 +151,7 @@ def check_dataset(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check that this machine has the code of the run's model, and that it fits in its memory and on its disk."""
-    from spikemesh.lm.pooling import make_pooling_model
+    from spikemesh.lm.public import make_screening_model
     from spikemesh.lm.registry import has_family
     from spikemesh.lm.worker import TrainingSetup, plan_device
     from spikemesh.run.costs.capacity import check_join
@@ -167,6 +167,6 @@ def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     if genesis.is_public and (identity := load_identity(run)):
         roster = read_records(run.path).roster
         if identity.id in roster.sealers:  # Even without training, a sealer needs the model's code and text.
-            make_pooling_model(genesis, config, is_sealer=True, settings=roster.settings)
+            make_screening_model(genesis, config, is_sealer=True, settings=roster.settings)
     check_join(run.path, genesis, state_bytes=training.state_bytes if training else None, config=config)
     yield ok("capacity", f"the memory and the disk suffice to {'train' if training else 'store'} this run's model")

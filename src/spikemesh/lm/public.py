@@ -1,0 +1,118 @@
+"""Build the `ScreeningModel` with which a sealer screens its guests' updates.
+
+Every node of a public run gets one, because the admin can make it a sealer at any time. It imports torch and opens its
+text only on first use, so that it costs other nodes nothing.
+
+Shape letters: S is the number of sequences in a sample, and L is their length.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache, lru_cache, partial
+from typing import TYPE_CHECKING
+
+from spikemesh.errors import DataError, DataUnavailable, join_sentences, require_extras
+from spikemesh.lm.dataset import DATASET_ERRORS, read_run_dataset
+from spikemesh.lm.evaluator import open_eval_text
+from spikemesh.lm.family import list_lr_multipliers
+from spikemesh.lm.presets import Preset, apply_settings, read_preset
+from spikemesh.lm.reference import check_reference
+from spikemesh.public.screening.model import ScreeningModel
+from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
+
+if TYPE_CHECKING:
+    from spikemesh.lm.tokenizer import Tokens
+    from spikemesh.lm.train.screening import Screener
+
+
+def build_screening_model(
+    preset: Preset, draw_sequences: Callable[[int, int], Tokens], options: NodeConfig | None = None
+) -> ScreeningModel:
+    """Return the functions with which a sealer screens updates. This needs neither a node nor a run.
+
+    Args:
+        preset: The configs of the model, its training and its updates.
+        draw_sequences: Takes S and L + 1, and returns new tokens [S, L + 1] on each call. `RandomText` has such a
+            method. The model and the device decide S (see `TrainConfig.count_screening_sequences`).
+        options: The node's options, which choose the device. The default is the CPU of a node that does not train.
+    """
+    options = options or NodeConfig(device="cpu", train=False)
+    get_screener = cache(partial(_make_screener, preset, draw_sequences, options))
+    return ScreeningModel(
+        compute_gradient=lambda theta: get_screener().compute_gradient(theta),
+        compare_losses=lambda thetas: get_screener().compare_losses(thetas),
+        estimate_change=preset.train.estimate_change,
+        round_tokens=preset.train.round_tokens,
+        lr_multipliers=list_lr_multipliers(preset.family, preset.train),
+    )
+
+
+def make_screening_model(
+    genesis: Genesis, config: NodeConfig, is_sealer: bool, settings: Settings = UNCHANGED
+) -> ScreeningModel:
+    """Return the `ScreeningModel` of a node with the options `config`.
+
+    Args:
+        is_sealer: Whether to check now that screening can work, and not only when the first guest submits an update.
+        settings: The run's settings at the node's start.
+
+    Raises:
+        InvalidData: If the run's model is not one that this version of spikemesh can build.
+        SpikemeshError: If a sealer lacks torch, the run's code, usable text, its device or enough memory.
+    """
+    preset = read_preset(genesis)
+    check_once = cache(partial(check_reference, preset.family, genesis))
+    get_text = lru_cache(1)(partial(open_eval_text, genesis, config, preset.family.chat_template))
+
+    def steer(new_settings: Settings) -> None:
+        nonlocal settings
+        settings = new_settings
+
+    def estimate_change(progress: float) -> float:
+        # The unit of an update's size stays the member's round that the run has started with.
+        return apply_settings(preset.train, Settings(learning_rate=settings.learning_rate)).estimate_change(progress)
+
+    def draw_sequences(num_sequences: int, num_tokens: int) -> Tokens:
+        check_once()
+        try:
+            return get_text(settings).draw_sequences(preset.family.tokenizer, num_sequences, num_tokens)
+        except DataUnavailable:
+            raise
+        except DataError as error:
+            problem = "this run is public, so this node needs text on which to screen guests' updates"
+            hint = join_sentences(error.hint, "Pass such text (--eval-data).")
+            raise DataError(f"{problem}, but {error.problem}", hint=hint) from error
+
+    if is_sealer:
+        _make_screener(preset, draw_sequences, config)
+        # Neither an outage nor a decision may end the node, which tries again for each cohort.
+        tolerated: tuple[type[Exception], ...] = (DataUnavailable,)
+        if settings.dataset is not None:
+            tolerated = DATASET_ERRORS
+        elif not (config.eval_data or config.data) and read_run_dataset(genesis).source is not None:
+            tolerated = (DataError,)  # Its host may restore the run's dataset, or the admin may replace it.
+        with contextlib.suppress(*tolerated):
+            draw_sequences(1, 1)
+    return replace(build_screening_model(preset, draw_sequences, config), estimate_change=estimate_change, steer=steer)
+
+
+def _make_screener(preset: Preset, draw_sequences: Callable[[int, int], Tokens], options: NodeConfig) -> Screener:
+    """Choose the device and the size of a sample. This does not allocate the model yet."""
+    require_extras("train", what="screening guests' updates, which a sealer of a public run does,")
+    import torch
+
+    from spikemesh.lm.train.device import plan_screening
+    from spikemesh.lm.train.screening import Screener
+
+    if options.threads:  # A trainer in this process sets the same number.
+        torch.set_num_threads(min(options.threads, os.cpu_count() or 1))
+    plan = plan_screening(
+        preset.family, preset.train, device=options.device, precision=options.precision, is_training=options.train
+    )
+    num_sequences = preset.train.count_screening_sequences(on_cpu=plan.device == "cpu")
+    return Screener(preset.family, plan, partial(draw_sequences, num_sequences, preset.train.seq_len + 1))

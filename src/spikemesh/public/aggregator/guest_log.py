@@ -1,0 +1,116 @@
+"""What has become of the recent updates of a sealer's guests. Anyone can make up keys, so all tables are bounded."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable
+from typing import NamedTuple
+
+from spikemesh.swarm.codec import MAX_OUTCOMES, Outcome, Rejection
+from spikemesh.swarm.crdt import Update
+
+MAX_LOGGED_KEYS = 4096
+MAX_SCREENED_KEYS = 64
+
+RECENT_ROUNDS = 16
+
+UNWANTED = frozenset({Rejection.BANNED, Rejection.ROLLED_BACK, Rejection.FINISHED})
+"""The rejections of work that the run does not want. They do not lower the share of work that is used."""
+
+FAULTS = frozenset(
+    {
+        Rejection.BANNED,
+        Rejection.INVALID,
+        Rejection.COPY,
+        Rejection.LOW_REPUTATION,
+        Rejection.HARMFUL,
+    }
+)
+"""The rejections that say something about the guest. The others can happen to anybody."""
+
+
+class ScreenedKey(NamedTuple):
+    """A guest whose updates the sealer has rejected: its untrusted name, their number, and the last reason."""
+
+    name: str
+    num_updates: int
+    reason: Rejection
+    is_current: bool = True
+    """Whether the guest's latest update is one of them."""
+
+
+class _Judged(NamedTuple):
+    key: bytes
+    is_established: bool
+    rejection: Rejection | None
+
+
+class GuestLog:
+    """The outcomes that the sealer reports to each guest, and the keys that it reports to its own user.
+
+    Attributes:
+        screened: The keys whose updates were rejected for one of `FAULTS`, the most recent one last.
+        recent: How often each outcome has occurred in the last `RECENT_ROUNDS`. None stands for a used update. This
+            counts updates, because tokens are only a claim.
+        is_recent_established: Whether `recent` covers only the keys that were established at some time in those rounds.
+            It does if there are any, so that a flood of keys does not change it.
+    """
+
+    def __init__(self, is_established: Callable[[bytes], bool]) -> None:
+        self._is_established = is_established
+        self._outcomes: dict[bytes, tuple[Outcome, ...]] = {}
+        self.screened: dict[bytes, ScreenedKey] = {}
+        self._start_times_s: dict[bytes, float] = {}
+        self._rounds = deque([list[_Judged]()], maxlen=RECENT_ROUNDS)
+        self.recent = Counter[Rejection | None]()
+        self.is_recent_established = False
+
+    def swap_start_time(self, key: bytes, start_time_s: float) -> float:
+        """Store when the node that uses `key` has started, and return what its previous submission has said."""
+        previous_s = self._start_times_s.pop(key, start_time_s)
+        self._start_times_s[key] = start_time_s
+        if len(self._start_times_s) > MAX_LOGGED_KEYS:
+            del self._start_times_s[next(iter(self._start_times_s))]
+        return previous_s
+
+    def end_round(self) -> None:
+        updates = [judged for cohort in self._rounds for judged in cohort]
+        established = {judged.key for judged in updates if judged.is_established}
+        if established:
+            updates = [judged for judged in updates if judged.key in established]
+        self.recent = Counter(judged.rejection for judged in updates)
+        self.is_recent_established = bool(established)
+        self._rounds.append([])
+
+    def forget_recent(self) -> None:
+        """Start `recent` afresh, so that it shows whether the admin's change has helped."""
+        self._rounds = deque([list[_Judged]()], maxlen=RECENT_ROUNDS)
+        self.recent = Counter()
+
+    def get_outcomes(self, key: bytes) -> tuple[Outcome, ...]:
+        return self._outcomes.get(key, ())
+
+    def add(self, update: Update, rejection: Rejection | None) -> None:
+        """Note that a downloaded update was used, or why it was not."""
+        earlier = self._outcomes.pop(update.signer, ())
+        self._outcomes[update.signer] = (*earlier, Outcome(update.seq, rejection))[-MAX_OUTCOMES:]
+        if len(self._outcomes) > MAX_LOGGED_KEYS:
+            new_keys = (key for key in self._outcomes if not self._is_established(key))
+            del self._outcomes[next(new_keys, next(iter(self._outcomes)))]
+        if rejection not in FAULTS and update.signer in self.screened:
+            self.screened[update.signer] = self.screened[update.signer]._replace(is_current=False)
+        if rejection not in UNWANTED:
+            self._rounds[-1].append(_Judged(update.signer, self._is_established(update.signer), rejection))
+        if rejection is not None:
+            self.count_rejection(update, rejection)
+
+    def count_rejection(self, update: Update, rejection: Rejection) -> None:
+        if rejection not in FAULTS:
+            return
+        earlier = self.screened.pop(update.signer, None)
+        if len(self.screened) >= MAX_SCREENED_KEYS:
+            # The oldest of the rarest goes, so that a flood of keys does not hide the one that fails all the time.
+            rarest = min(self.screened, key=lambda key: self.screened[key].num_updates)
+            del self.screened[rarest]
+        num_updates = 1 if earlier is None else earlier.num_updates + 1
+        self.screened[update.signer] = ScreenedKey(update.name, num_updates, rejection)

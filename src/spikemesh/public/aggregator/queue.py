@@ -1,0 +1,317 @@
+"""Collect the guests' updates for a sealer's next aggregate: give out slots, and check, download and store each update.
+
+Every guest is hostile until its updates have shown otherwise, so the keys, the downloads and the disk space of a cohort
+are all bounded. docs/design/limits.md lists the bounds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import NamedTuple
+
+from spikemesh.errors import InvalidData, StoreError, TransportError
+from spikemesh.public.aggregator.guest_log import GuestLog
+from spikemesh.public.aggregator.schedule import TRANSFER_SHARE, Schedule, get_round_s
+from spikemesh.public.aggregator.slots import Slots
+from spikemesh.public.aggregator.traffic import AggregatorTraffic, Link
+from spikemesh.public.guest.choice import BLAMELESS
+from spikemesh.swarm.clock import give_up_after
+from spikemesh.swarm.codec import (
+    MAX_OUTCOMES,
+    Outcome,
+    Receipt,
+    Rejection,
+    Selection,
+    SignDelta,
+    SubmissionState,
+    read_signs,
+)
+from spikemesh.swarm.crdt import AggregateEntry, RecordSet, Update, derive_aggregate_key
+from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
+from spikemesh.swarm.sync.backend import NodeContext
+from spikemesh.swarm.sync.downloader import Source
+from spikemesh.swarm.sync.multipart import SLOW_PART_S
+from spikemesh.swarm.sync.rpc import REQUEST_TIMEOUT_S
+from spikemesh.swarm.transport.base import FLOOR_BYTES_PER_S
+from spikemesh.utils.files.scratch import Blob, Scratch
+
+MAX_ESTABLISHED_DOWNLOADS = 12
+MAX_NEW_DOWNLOADS = 4
+"""The concurrent downloads from established and from new keys, not counting the slow ones."""
+
+SLOW_PART_SHARE = 1 / 16
+"""A download is slow once a request has been open for this share of a round, or for `SLOW_PART_S` if that is less."""
+
+MAX_LATE_NEW_KEYS = 32
+"""The most new keys whose downloads continue into the next cohort. Slow keys could otherwise keep all its slots."""
+
+MAX_ESTABLISHED_ATTEMPTS = 3
+"""The most downloads from an established key per cohort, of which one can succeed. A new key has one attempt."""
+
+MEMBER_TRAFFIC_RATE = 1 / 4
+"""The weight of the last round in the moving average of the members' traffic."""
+
+
+class QueuedUpdate(NamedTuple):
+    """A guest's update, and its validated delta, which is mapped from a temporary file."""
+
+    update: Update
+    delta: SignDelta
+
+
+class GuestQueue:
+    """The updates that a sealer has taken and not judged yet, at most one per key. Use it only in the event loop.
+
+    The deltas stay out of the node's store, so peers cannot fetch them and they do not count against its disk budget.
+
+    Args:
+        get_guests: Returns the reputation and the status of each known key.
+        secret: 32 bytes that guests cannot guess.
+
+    Attributes:
+        downloading: The update that is being downloaded from each key. It joins the cohort that is open when it
+            arrives.
+        waiting: The downloaded update of each key, oldest first. It stays here while its cohort is closing.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        schedule: Schedule,
+        get_guests: Callable[[], Mapping[bytes, AggregateEntry]],
+        secret: bytes,
+        link: Link,
+    ) -> None:
+        self._context = context
+        self._schedule = schedule
+        self._get_guests = get_guests
+        self._max_delta_bytes = Selection().count_bytes(context.ledger.num_coordinates)
+        self._member_bytes = 0.0
+        self.slots = Slots(link, self._read_traffic(), secret, self.is_established)
+        self._num_attempts = Counter[bytes]()
+        self._requests: asyncio.Queue[tuple[Update, Source]] = asyncio.Queue()
+        self._tasks: dict[bytes, asyncio.Task[None]] = {}  # The downloads by key, oldest first.
+        self._spool: _Spool | None = None
+        self._closing = set[bytes]()  # The keys of the cohort that is closing.
+        self.downloading: dict[bytes, Update] = {}
+        self.waiting: dict[bytes, QueuedUpdate] = {}
+        self.log = GuestLog(self.is_established)
+
+    def is_established(self, key: bytes) -> bool:
+        entry = self._get_guests().get(key)
+        return entry is not None and entry.is_established
+
+    def _read_traffic(self) -> AggregatorTraffic:
+        ledger = self._context.ledger
+        return AggregatorTraffic(
+            num_coordinates=ledger.num_coordinates,
+            num_sealers=max(1, len(ledger.roster.sealers)),
+            round_s=get_round_s(ledger.records),
+            member_bytes=self._member_bytes,
+        )
+
+    @property
+    def num_updates(self) -> int:
+        return len(self.downloading) + len(self.waiting)
+
+    def _get_update(self, key: bytes) -> Update | None:
+        return self.waiting[key].update if key in self.waiting else self.downloading.get(key)
+
+    # --- Answering guests
+
+    def check_in(self, key: bytes) -> Receipt:
+        """Renew the slot of `key`, or give it one if one is free."""
+        has_slot = key not in self._context.ledger.roster.banned and self.slots.take(key)
+        if self._get_update(key) is not None:
+            return self._make_receipt(key, self._get_progress(key))
+        return self._make_receipt(key, "ready" if has_slot else "full")
+
+    def submit(self, update: Update, source: Source) -> Receipt:
+        """Start to download an update whose signature is valid, if it may count and the cohort has a slot for it."""
+        key = update.signer
+        held = self._get_update(key)
+        if held is not None and held.seq == update.seq:
+            return self._make_receipt(key, self._get_progress(key))
+        if any(outcome.seq == update.seq for outcome in self.log.get_outcomes(key)):
+            return self._make_receipt(key, "judged")
+
+        rejection = self._check(update)
+        if rejection is not None:
+            # This outcome is not stored, because such submissions cost nothing and would displace the others.
+            self.log.count_rejection(update, rejection)
+            return self._make_receipt(key, "judged", Outcome(update.seq, rejection))
+
+        max_attempts = MAX_ESTABLISHED_ATTEMPTS if self.is_established(key) else 1
+        if held is not None or self._num_attempts[key] >= max_attempts:
+            return self._make_receipt(key, "later")
+        if not self.slots.take(key) or self.num_updates - len(self._closing) >= MAX_AGGREGATE_ENTRIES:
+            return self._make_receipt(key, "full")
+        self._num_attempts[key] += 1
+        self.downloading[key] = update
+        self._requests.put_nowait((update, source))
+        return self._make_receipt(key, "downloading")
+
+    def _get_progress(self, key: bytes) -> SubmissionState:
+        return "queued" if key in self.waiting else "downloading"
+
+    def _make_receipt(self, key: bytes, state: SubmissionState, *new_outcomes: Outcome) -> Receipt:
+        appointment = self._schedule.make_appointment(
+            key,
+            is_established=self.is_established(key),
+            is_in_open_cohort=self._get_update(key) is not None and key not in self._closing,
+        )
+        outcomes = (*self.log.get_outcomes(key), *new_outcomes)[-MAX_OUTCOMES:]
+        return Receipt(
+            state=state,
+            due_s=appointment.due_s,
+            max_bytes=appointment.max_bytes,
+            outcomes=outcomes,
+            aggregate_seq=self._context.ledger.records.find_max_seq(derive_aggregate_key(self._context.identity.id)),
+        )
+
+    def _check(self, update: Update) -> Rejection | None:
+        """Return why an update must not be downloaded, or None."""
+        records = self._context.ledger.records
+        key = update.signer
+        rejection = find_rejection(update, records)
+        if rejection is not None:
+            return rejection
+        # A member publishes its updates itself, so this one would count twice.
+        is_member = records.roster.is_member(key, update.proof) or records.is_member(key)
+        if is_member or update.aggregate is not None or update.delta_bytes > self._max_delta_bytes:
+            return Rejection.INVALID
+        earlier = [outcome.seq for outcome in self.log.get_outcomes(key)]
+        if (held := self._get_update(key)) is not None:
+            earlier.append(held.seq)
+        return Rejection.COPY if update.seq <= max(earlier, default=0) else None
+
+    # --- Downloading
+
+    async def run(self, on_disk_error: Callable[[StoreError], None]) -> None:
+        """Download deltas until canceled."""
+        now_s = self._context.clock.monotonic_s
+        permits = {True: asyncio.Semaphore(MAX_ESTABLISHED_DOWNLOADS), False: asyncio.Semaphore(MAX_NEW_DOWNLOADS)}
+
+        async def receive(update: Update, source: Source) -> None:
+            try:
+                await self._download(update, source)
+            except (TransportError, TimeoutError):
+                # This is no rejection. The guest may have lost its connection, and can offer the update again.
+                self._schedule.record_failure(update.signer)
+            except StoreError as error:  # Guests must not be able to end a node by filling its disk.
+                on_disk_error(error)
+
+        async def receive_in_turn(update: Update, source: Source) -> None:
+            is_established = self.is_established(update.signer)
+            start_s = now_s()
+            # A slow download gives up its permit, and continues until the end of the task group.
+            async with asyncio.TaskGroup() as own_group, permits[is_established]:
+                self._schedule.record_wait(now_s() - start_s, is_established=is_established)
+                download = own_group.create_task(receive(update, source))
+                await self._wait_while_fast(update.signer, download)
+
+        def forget(key: bytes, _task: asyncio.Task[None]) -> None:
+            del self.downloading[key]
+            del self._tasks[key]
+
+        async with asyncio.TaskGroup() as group:
+            while True:
+                update, source = await self._requests.get()
+                task = group.create_task(receive_in_turn(update, source))
+                task.add_done_callback(partial(forget, update.signer))
+                self._tasks[update.signer] = task
+
+    async def _wait_while_fast(self, key: bytes, download: asyncio.Task[None]) -> None:
+        """Wait until the download from `key` has ended, is slow, or has lasted as long as an update should take."""
+        round_s = self._schedule.round_s
+        slow_s = min(SLOW_PART_S, SLOW_PART_SHARE * round_s)
+        transfers = self._context.downloader.downlink.transfers
+        async with give_up_after(TRANSFER_SHARE * round_s):
+            while not download.done() and transfers.measure_wait_s(key) < slow_s:
+                await asyncio.wait([download], timeout=slow_s / 4)
+
+    async def _download(self, update: Update, source: Source) -> None:
+        context = self._context
+        start_s = context.clock.monotonic_s()
+        async with asyncio.timeout(REQUEST_TIMEOUT_S + update.delta_bytes / FLOOR_BYTES_PER_S):
+            blob = await context.downloader.download(update.delta_hash, update.delta_bytes, [source], ask_others=False)
+        self._schedule.record_transfer(update.signer, update.delta_bytes, context.clock.monotonic_s() - start_s)
+
+        if self._spool is None or self._spool.is_full:
+            self._spool = _Spool(self._max_delta_bytes, context)
+        stored = await self._spool.append(blob)
+        try:
+            delta = read_signs(stored, num_coordinates=context.ledger.num_coordinates)
+        except InvalidData:
+            self.log.add(update, Rejection.INVALID)
+        else:
+            self.waiting[update.signer] = QueuedUpdate(update, delta)
+
+    # --- Closing a cohort
+
+    def start_closing(self) -> list[QueuedUpdate]:
+        """Return the downloaded updates as a cohort. Call `judge` for each of them, and then `end_closing`."""
+        self._schedule.start_round()
+        self._closing = set(self.waiting)
+        self._spool = None  # The file is deleted together with the last update in it.
+        return list(self.waiting.values())
+
+    def judge(self, update: Update, rejection: Rejection | None) -> None:
+        """Remove an update from the queue, and note that it was used or why it was not."""
+        del self.waiting[update.signer]
+        self._closing.discard(update.signer)
+        self.log.add(update, rejection)
+        if rejection in (None, Rejection.SCALED_DOWN, Rejection.WITHHELD, *BLAMELESS):
+            self.slots.record_work(update.signer)
+        else:
+            self.slots.record_rejection(update.signer)
+
+    def end_closing(self, member_bytes: int) -> None:
+        """Give out the free slots. `member_bytes` is the size of the members' updates since the last call."""
+        self._closing = set()
+        late_keys = [key for key in self._tasks if not self.is_established(key) and key not in self.waiting]
+        canceled_keys = late_keys[MAX_LATE_NEW_KEYS:]
+        for key in canceled_keys:
+            self._tasks[key].cancel()
+        delivering = {*self.downloading, *self.waiting}.difference(canceled_keys)
+        self._num_attempts = Counter(delivering)
+        self._member_bytes += MEMBER_TRAFFIC_RATE * (member_bytes - self._member_bytes)
+        self.slots.end_cohort(self._read_traffic(), delivering)
+
+
+class _Spool:
+    """A temporary file with room for a cohort of deltas. Only the ranges that were written take disk space."""
+
+    def __init__(self, max_delta_bytes: int, context: NodeContext) -> None:
+        self._max_delta_bytes = max_delta_bytes
+        self._offload = context.offload
+        self._file = Scratch(MAX_AGGREGATE_ENTRIES * max_delta_bytes, context.ledger.store.folder)
+        self._mapped = self._file.map(MAX_AGGREGATE_ENTRIES * max_delta_bytes)
+        self._num_bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self._num_bytes + self._max_delta_bytes > len(self._mapped)
+
+    async def append(self, blob: Blob) -> memoryview:
+        """Store `blob`, and return a view of it, which the operating system can page out."""
+        start = self._num_bytes
+        self._num_bytes += len(blob)
+        await self._offload(self._file.write, start, blob)
+        return self._mapped[start : start + len(blob)]
+
+
+def find_rejection(update: Update, records: RecordSet) -> Rejection | None:
+    """Return why the state of the run rules a guest's update out, or None. This can change while the update waits."""
+    if update.signer in records.roster.banned:
+        return Rejection.BANNED
+    if update.rollback_id != records.manifest.body.rollback_id:
+        return Rejection.ROLLED_BACK
+    if records.is_budget_spent:
+        return Rejection.FINISHED
+    if update.seq <= records.find_max_seq(update.signer):
+        return Rejection.COPY
+    return None

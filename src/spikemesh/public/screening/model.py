@@ -1,0 +1,42 @@
+"""What aggregation needs to know about a run's model. The model supplies it as functions, so `swarm` needs no torch.
+
+Shape letters: A is the number of trainable parameters, and S the number of sequences or batches in a sample.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.swarm.crdt import Settings
+from spikemesh.utils.coordinates import LrMultiplier, Vector
+
+Losses = npt.NDArray[np.float64]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScreeningModel:
+    """The functions with which a sealer screens its guests' updates.
+
+    `compute_gradient` and `compare_losses` block, and run in a background thread. Each call draws a fresh sample of
+    data that guests cannot predict. They raise a `SpikemeshError` if they cannot measure now, such as during an outage.
+
+    Attributes:
+        compute_gradient: Returns the gradient [A] of the loss at the given weights [A].
+        compare_losses: Takes several weights [A], and returns the losses [S] of each on one sample.
+        estimate_change: Takes the spent fraction of the budget, and returns the root mean square of the changes that
+            a member's round makes at that point of the schedule, divided by the `lr_multipliers`.
+        round_tokens: The number of tokens in such a round.
+        lr_multipliers: The relative learning rates. A guest's update holds its changes divided by them.
+        steer: Has the other functions follow the run's current learning rate and dataset. It never fails.
+    """
+
+    compute_gradient: Callable[[Vector], Vector]
+    compare_losses: Callable[[Sequence[Vector]], Sequence[Losses]]
+    estimate_change: Callable[[float], float]
+    round_tokens: int
+    lr_multipliers: Sequence[LrMultiplier] = ()
+    steer: Callable[[Settings], None] = lambda _: None

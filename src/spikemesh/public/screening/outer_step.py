@@ -1,0 +1,187 @@
+"""A sealer's outer optimizer, which turns the mean of its guests' updates into an aggregate.
+
+    remainder += outer_lr * (the mean, with each matrix orthogonalized)
+    aggregate       = quantize(the top k values of remainder)
+    remainder -= aggregate
+
+A few directions of a matrix dominate the mean, because each guest finds them alone. What only many guests can find
+together is small beside them. Orthogonalizing gives all directions the same size, as Muon does for a gradient (IsoLoCo,
+arXiv 2607.03011). The *remainder* is error feedback (Stich et al. 2018). The guests supply the momentum (see
+`diloco.outer.step`), and more of it here gained nothing. Decision 079 has the experiments.
+
+Each value of the mean and of the remainder is divided by its learning-rate multiplier, as in a guest's update.
+
+Shape letters: A is the number of trainable parameters, and R and C are the rows and columns of a matrix.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from spikemesh.public.screening.vectors import Floats, ScratchVector, TimesLr
+from spikemesh.swarm.codec import DENSE, QuantizedDelta, TiledTopK, WeightsWithDelta, compress, encode_tiles, open_delta
+from spikemesh.utils.coordinates import LrMultiplier, TensorSpec, Vector, divide_by_lr, iter_tiles, multiply_by_lr
+from spikemesh.utils.files.scratch import Blob
+
+MAX_OUTER_LR = 4.0
+"""The outer learning rate of 64 workers, the largest swarm whose loss has been measured."""
+
+MAX_PLAIN_OUTER_LR = 1.6
+"""The limit for other tensors than matrices. A gain that every guest corrects in full would oscillate from 2 on."""
+
+PROMPT_DELAY = 0.25
+MAX_DELAY = 2.0
+"""Up to the first delay, in rounds, `MAX_OUTER_LR` is stable. A longer delay than the second counts as that."""
+
+MIN_MATRIX_SIDE = 16
+"""A tensor with a shorter side, such as the kernel of a convolution per channel, is not treated as a matrix."""
+
+DAMPING = 1e-3
+"""Directions with less than this fraction of the mean energy stay small. They hold only rounding errors."""
+
+
+def compute_outer_lr(num_workers: float, delay: float = 0.0) -> float:
+    """Return the outer learning rate. More workers average out more noise, so they can take longer steps.
+
+    Args:
+        delay: For how many rounds guests train on before they have merged an aggregate. They correct the same errors
+            again in that time, so long steps would overshoot.
+    """
+    delay = min(max(PROMPT_DELAY, delay), MAX_DELAY)
+    # On average, a guest's steps are also half a round old when its round ends.
+    stable_lr = MAX_OUTER_LR * (0.5 + PROMPT_DELAY) / (0.5 + delay)
+    return min(math.cbrt(num_workers), stable_lr)
+
+
+def orthogonalize(matrix: Floats) -> Floats:
+    """Return `matrix` [R, C] with equal singular values, and with the same Frobenius norm."""
+    if matrix.shape[0] > matrix.shape[1]:
+        return orthogonalize(matrix.T).T
+    norm = np.linalg.norm(matrix)
+    if not norm:
+        return matrix
+    # The Gram matrix is as small as the shorter side, so this costs far less than a singular value decomposition.
+    unit = matrix / norm
+    energies, directions = np.linalg.eigh(unit @ unit.T)
+    gains = 1 / np.sqrt(np.abs(energies) + DAMPING / len(energies))
+    result: Floats = ((directions * gains) @ directions.T) @ unit
+    return result * (norm / np.linalg.norm(result))
+
+
+class Aggregate(NamedTuple):
+    """The result of an outer step.
+
+    Attributes:
+        delta: The encoded delta of the aggregate.
+        change: The change [A] of the weights that `delta` encodes.
+        step: The change [A] of the weights that this cohort causes in the end, through this aggregate and later ones.
+        remainder: The next remainder [A].
+        length: The factor by which the step and the earlier remainder were multiplied.
+    """
+
+    delta: Blob
+    change: Vector
+    step: Vector
+    remainder: Vector
+    length: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class OuterStep:
+    """Computes aggregates, tile by tile and matrix by matrix, so that it needs memory only for the largest matrix.
+
+    Attributes:
+        tensors: The layout of the vector. The last two axes of a tensor are its matrices, so a block-sparse matrix is
+            orthogonalized block by block.
+        scratch_folder: Where large temporary files go.
+    """
+
+    tensors: Sequence[TensorSpec]
+    lr_multipliers: Sequence[LrMultiplier]
+    fixed_point_exponent: int
+    scratch_folder: Path | None
+
+    @property
+    def num_coordinates(self) -> int:
+        return sum(spec.num_coordinates for spec in self.tensors)
+
+    @property
+    def tensor_spans(self) -> list[slice]:
+        bounds = accumulate((spec.num_coordinates for spec in self.tensors), initial=0)
+        return [slice(start, stop) for start, stop in pairwise(bounds)]
+
+    def compute_aggregate(
+        self,
+        total: Vector,
+        length: float = 1.0,
+        *,
+        previous: Vector | None,
+        num_workers: float,
+        fraction: float,
+        delay: float = 0.0,
+    ) -> Aggregate:
+        """Take an outer step, and compress it.
+
+        Args:
+            total: The sum [A] of this sealer's updates.
+            length: Multiplies the step and `previous`.
+            previous: The remainder [A] after the last aggregate, which stays unchanged. None stands for zeros.
+            num_workers: The number of workers in the whole run.
+            fraction: The fraction of the coordinates that the aggregate changes.
+            delay: See `compute_outer_lr`.
+        """
+        size = self.num_coordinates
+        step = ScratchVector(size, self.scratch_folder)
+        for span in iter_tiles(size):  # Whole tiles are the cheapest to add up. The next loop replaces them.
+            step[span] = np.float32(length / num_workers) * total[span]
+
+        remainder = ScratchVector(size, self.scratch_folder)
+        matrix_lr = compute_outer_lr(num_workers, delay)
+        plain_lr = min(compute_outer_lr(num_workers), MAX_PLAIN_OUTER_LR)  # Lowering it for late aggregates did harm.
+        for span, matrix_shape in self._iter_parts():
+            if matrix_shape is None:
+                values = np.float32(plain_lr) * step[span]
+            else:
+                values = np.float32(matrix_lr) * orthogonalize(step[span].reshape(matrix_shape)).ravel()
+            step[span] = values
+            if previous is not None:
+                values += np.float32(length) * previous[span]
+            remainder[span] = values
+
+        delta = encode_tiles(self._extract_tiles(remainder, fraction), size, self.scratch_folder)
+        zeros = np.broadcast_to(np.float32(0), size)
+        change = WeightsWithDelta(zeros, open_delta(delta, num_coordinates=size), self.fixed_point_exponent)
+        return Aggregate(delta, change, TimesLr(step, self.lr_multipliers), remainder, length)
+
+    def _iter_parts(self) -> Iterator[tuple[slice, tuple[int, ...] | None]]:
+        """Yield the coordinates of each matrix with its shape, and those of each other tile with None."""
+        for spec, span in zip(self.tensors, self.tensor_spans, strict=True):
+            shape = spec.shape[-2:]
+            if len(shape) == 2 and min(shape) >= MIN_MATRIX_SIDE and not spec.masked:
+                size = math.prod(shape)
+                for first in range(span.start, span.stop, size):
+                    yield slice(first, first + size), shape
+            else:
+                for tile in iter_tiles(spec.num_coordinates):
+                    yield slice(span.start + tile.start, span.start + tile.stop), None
+
+    def _extract_tiles(self, remainder: ScratchVector, fraction: float) -> Iterator[QuantizedDelta]:
+        """Move the largest values out of `remainder`. The rounding errors stay behind, like all other values."""
+        top_k = TiledTopK(fraction)
+        for span in iter_tiles(self.num_coordinates):
+            top_k.count(remainder[span])
+        for span in iter_tiles(self.num_coordinates):
+            relative = remainder[span]
+            changes = multiply_by_lr(relative, span, self.lr_multipliers)
+            # The values of a sum vary more than those of one update. `TOP_K` would inflate the small ones.
+            sent = compress(changes, top_k.select(relative), DENSE, self.fixed_point_exponent)
+            changes[sent.indices] -= sent.dequantize(self.fixed_point_exponent)
+            remainder[span] = divide_by_lr(changes, span, self.lr_multipliers)
+            yield sent

@@ -1,0 +1,108 @@
+"""Score updates by how clearly they point downhill on the sealer's private text (Zeno++, Xie et al. 2020).
+
+Shape letters: A is the number of trainable parameters, and T the number of tensors.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+
+from spikemesh.errors import SpikemeshError
+from spikemesh.public.screening.vectors import ScratchVector
+from spikemesh.utils.coordinates import LrMultiplier, Vector, iter_tiles, multiply_by_lr
+
+STEEP_RATIO = 10.0
+"""The values of a gradient are capped at this multiple of their mean magnitude.
+
+A few parameters, such as gains, would otherwise decide every score by their signs.
+"""
+
+GRADIENT_DECAY = 0.7
+"""The factor by which earlier gradients fade in each cohort.
+
+A guest's update follows the gradients of the last few rounds, so their average recognizes it better than the newest.
+"""
+
+MAX_SCORE = 10.0
+"""Scores are capped at plus or minus this. A bare gradient scores far above training, and must not raise the bar."""
+
+MIN_TENSOR_SCORE = -2.0
+"""A tensor with a lower score is left out of its update. Large tensors would otherwise hide poison in small ones."""
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """Sums [T] within each tensor, over the values `d` of one update and the values `g` of a gradient.
+
+    Attributes:
+        squares: The sums of `d ** 2`.
+        descents: The sums of `-g * d`, which are to first order how much each tensor lowers the loss.
+        variances: The sums of `(g * d) ** 2`, which are the variances of those if the signs of `d` are random.
+    """
+
+    squares: npt.NDArray[np.float64]
+    descents: npt.NDArray[np.float64]
+    variances: npt.NDArray[np.float64]
+
+    @property
+    def score(self) -> float:
+        """The descent in standard deviations of noise. It does not depend on the scale of `g` or of `d`."""
+        deviation = math.sqrt(self.variances.sum())
+        if not deviation:  # The update changes nothing that matters, which not even a plateau excuses.
+            return -MAX_SCORE
+        return max(-MAX_SCORE, min(float(self.descents.sum()) / deviation, MAX_SCORE))
+
+    @property
+    def is_uphill(self) -> npt.NDArray[np.bool_]:
+        """Whether each tensor [T] alone scores below `MIN_TENSOR_SCORE`."""
+        return self.descents < MIN_TENSOR_SCORE * np.sqrt(self.variances)
+
+
+def average_gradients(
+    previous: Vector | None, gradient: Vector, lr_multipliers: Sequence[LrMultiplier], scratch_folder: Path | None
+) -> Vector:
+    """Return the moving average [A] with one more `gradient` [A]. `previous` is None before the first.
+
+    Each gradient is multiplied by the learning-rate multipliers, scaled to the mean magnitude 1, and capped.
+
+    Raises:
+        SpikemeshError: If the gradient is not finite.
+    """
+    num_coordinates = gradient.shape[0]
+    average = ScratchVector(num_coordinates, scratch_folder)
+    magnitude = 0.0
+    for span in iter_tiles(num_coordinates):
+        slopes = multiply_by_lr(gradient[span], span, lr_multipliers)
+        magnitude += float(np.sum(np.abs(slopes), dtype=np.float64)) / num_coordinates
+        average[span] = slopes
+    if not math.isfinite(magnitude):
+        raise SpikemeshError("the merged model's gradient is not finite, so its training has diverged.")
+
+    for span in iter_tiles(num_coordinates):
+        slopes = np.clip(average[span] / np.float32(magnitude or 1.0), -STEEP_RATIO, STEEP_RATIO)
+        if previous is not None:
+            slopes += np.float32(GRADIENT_DECAY) * previous[span]
+        average[span] = slopes
+    return average
+
+
+def measure(deltas: Sequence[Vector], gradient: Vector, tensor_spans: Sequence[slice]) -> list[Measurement]:
+    """Compare each guest's delta [A] with a `gradient` [A] that has been multiplied by the learning rates."""
+    measurements = [Measurement(*np.zeros((3, len(tensor_spans)))) for _ in deltas]
+    for index, tensor_span in enumerate(tensor_spans):
+        for tile in iter_tiles(tensor_span.stop - tensor_span.start):
+            span = slice(tensor_span.start + tile.start, tensor_span.start + tile.stop)
+            slopes = gradient[span]
+            for delta, measurement in zip(deltas, measurements, strict=True):
+                values = delta[span]
+                products = slopes * values
+                measurement.squares[index] += values @ values
+                measurement.descents[index] -= slopes @ values
+                measurement.variances[index] += products @ products
+    return measurements

@@ -1,0 +1,112 @@
+"""Flood one sealer with fresh keys while honest guests train, with real nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+
+import pytest
+
+from spikemesh.errors import InvalidData, PeerUnreachable
+from spikemesh.public.limits import MAX_NEW_KEYS, MIN_ROUND_S
+from spikemesh.swarm.codec import (
+    BlobPart,
+    GetBlob,
+    Hello,
+    PeerInfo,
+    Receipt,
+    Refusal,
+    Submission,
+    Welcome,
+    decode_message,
+    encode_message,
+)
+from spikemesh.swarm.node import Node
+from spikemesh.swarm.sync.rpc import call_peer
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.cluster import Cluster
+from testbed.simulator.fixtures import THETA0, make_update, peer_id
+from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
+from testbed.simulator.memory_transport import MemoryTransport
+
+pytestmark = pytest.mark.long
+
+ROUND_S = MIN_ROUND_S
+WARM_UP_ROUNDS = 6
+FIRST_FLOOD_KEY = 1000
+
+
+async def attack(cluster: Cluster, sealer: Node, model: QuadraticModel, index: int) -> None:
+    """Submit noise under one key, twice per cohort. Every other key withholds it."""
+    transport = MemoryTransport(cluster.network, id=peer_id(index))
+    delta = b""
+
+    async def answer(_: bytes, request: bytes) -> bytes:
+        if not isinstance(decode_message(request), GetBlob):
+            return encode_message(Refusal(reason="busy", text=""))
+        if index % 2:
+            await cluster.clock.sleep(3600)
+        return encode_message(BlobPart(data=delta, total_bytes=len(delta)))
+
+    await transport.start(answer)
+    address = sealer.transport.address
+    try:
+        # The greetings also flood the sealer's table of peers.
+        await call_peer(transport, address, Hello(run_id=cluster.run_id, address=PeerInfo(id=peer_id(index))), Welcome)
+        for seq in itertools.count(1):
+            delta = model.make_signs(THETA0, seed=index << 20 | seq, signal=0)
+            record, _ = make_update(index, seq, delta=delta, invite=None, run_id=cluster.run_id)
+            is_taken = False
+            while not is_taken:
+                with contextlib.suppress(PeerUnreachable, InvalidData):
+                    receipt = await call_peer(transport, address, Submission(record=record.wire), Receipt)
+                    is_taken = receipt.state in ("queued", "judged")
+                await cluster.clock.sleep(0.0 if is_taken else ROUND_S / 2)
+    finally:
+        await transport.close()
+
+
+async def check_flood(num_keys: int, num_established: int, num_newcomers: int, num_rounds: int) -> None:
+    """Let guests become established, and then train for `num_rounds` during a flood, in which newcomers join."""
+    async with Cluster(None, genesis=PUBLIC_GENESIS) as cluster, asyncio.TaskGroup() as group:
+        clock = cluster.clock
+        model = QuadraticModel()
+        sealer = await cluster.start(0, screening=model.screening)
+        assert sealer.aggregator is not None
+
+        async def start_guest(number: int) -> SimulatedGuest:
+            return SimulatedGuest(await cluster.start(number, sealer, invite=None), model)
+
+        def count_used(keys: list[bytes]) -> int:
+            return sum(sealer.ledger.records.count_credit(key).num_updates for key in keys)
+
+        guests = [await start_guest(number) for number in range(1, 1 + num_established)]
+        keys = [guest.node.id for guest in guests]
+        await asyncio.gather(*(guest.train(WARM_UP_ROUNDS) for guest in guests))
+        await clock.sleep(ROUND_S)
+        assert all(map(sealer.context.is_established, keys))
+        num_used_before = count_used(keys)
+
+        flood_keys = range(FIRST_FLOOD_KEY, FIRST_FLOOD_KEY + num_keys)
+        background = [group.create_task(attack(cluster, sealer, model, index)) for index in flood_keys]
+        await clock.sleep(ROUND_S)
+        newcomers = [await start_guest(500 + index) for index in range(num_newcomers)]
+        background += [group.create_task(newcomer.train()) for newcomer in newcomers]
+        training = asyncio.gather(*(guest.train(num_rounds) for guest in guests))
+        max_queued = 0
+        while not training.done():
+            max_queued = max(max_queued, sealer.aggregator.queue.num_updates)
+            await clock.sleep(ROUND_S / 8)
+        await clock.sleep(ROUND_S)  # The last updates reach an aggregate.
+        for task in background:
+            task.cancel()
+        assert not any(task.done() for task in cluster.running.values()), "a node has crashed"
+        assert count_used(keys) - num_used_before >= 0.9 * num_established * num_rounds
+        num_admitted = sum(count_used([newcomer.node.id]) > 0 for newcomer in newcomers)
+        assert num_admitted > 0
+        assert max_queued <= MAX_NEW_KEYS + num_established + num_admitted, "newcomers become established too"
+
+
+def test_flood_neither_displaces_established_guests_nor_locks_a_newcomer_out() -> None:
+    run_in_virtual_time(check_flood(num_keys=2 * MAX_NEW_KEYS, num_established=3, num_newcomers=2, num_rounds=20))
