@@ -11,7 +11,7 @@ from spikemesh.lm.data.estimate import estimate_plain_dataset
 from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
 from spikemesh.lm.plan.speedups import MEASURED_SPEEDUPS
 from spikemesh.lm.presets import load_preset
-from spikemesh.public.aggregator.traffic import FAST_LINK
+from spikemesh.run.config.link import FAST_LINK
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.utils.units import format_count, format_tokens
 

@@ -34,6 +34,7 @@ ORDER = (
     "swarm",
     "run",
     "diloco",
+    "public",
     "lm",
     "models",
     "snn",
@@ -62,14 +63,16 @@ UTILITIES = frozenset({"errors", "notices", "utils.progress", "utils.system", "u
 """Small modules that are quick to import. Every layer may import them, but `crdt` only the first."""
 
 UTILS = "utils.system.activity utils.config utils.coordinates utils.files utils.hardware"
-NODE = "public.screening swarm.clock swarm.events swarm.identity swarm.ledger swarm.sync swarm.roles swarm.node"
+NODE = "swarm.clock swarm.events swarm.extension swarm.identity swarm.ledger swarm.sync swarm.roles swarm.node"
 SWARM = f"swarm.crdt swarm.codec swarm.store swarm.transport {NODE}"
 BELOW_LEDGER = "utils.coordinates utils.files swarm.crdt swarm.codec swarm.store"
 BELOW_SYNC = f"{BELOW_LEDGER} swarm.transport swarm.clock swarm.events swarm.identity swarm.ledger"
+PUBLIC_SHARED = "public.protocol public.signs public.limits public.reasons"
+PUBLIC = f"public public.guest public.aggregator public.screening {PUBLIC_SHARED}"
 LM = "lm lm.tokenizer lm.data"
 SPIKING = "models.spiking.layers models.spiking.model models.spiking.inference models.spiking.pretrained"
 MODELS = f"models {SPIKING}"
-BELOW_LM = f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.outer diloco.ranks diloco.rounds"
+BELOW_LM = f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.outer diloco.policy diloco.ranks diloco.rounds"
 
 LAYERS: Mapping[str, Layer] = {
     **{name: _layer("utilities depend on nothing else") for name in UTILITIES},
@@ -96,11 +99,7 @@ LAYERS: Mapping[str, Layer] = {
         "utils.coordinates utils.files kernels swarm.crdt",
         "numpy msgspec blake3 cryptography",
     ),
-    "public.screening": _layer(
-        "aggregation is arithmetic, which the benchmarks run without a node",
-        "utils.coordinates utils.files swarm.crdt swarm.codec",
-        "numpy msgspec blake3",
-    ),
+    "swarm.extension": _layer("the interface for extensions knows none of them", "swarm.codec"),
     "swarm.store": _layer("the store does not interpret what it stores", "utils.coordinates utils.files", "blake3"),
     "swarm.transport": _layer("the transport does not interpret what it carries", "", "iroh fsspec"),
     "swarm.clock": _layer("a clock needs only the operating system"),
@@ -111,10 +110,10 @@ LAYERS: Mapping[str, Layer] = {
         "a node runs without torch and knows nothing about the model", BELOW_SYNC, "numpy msgspec blake3"
     ),
     "swarm.roles": _layer(
-        "a role only adds to what every node does", f"{BELOW_SYNC} swarm.sync public.screening", "numpy msgspec blake3"
+        "a role only adds to what every node does", f"{BELOW_SYNC} swarm.sync", "numpy msgspec blake3"
     ),
     "swarm.node": _layer(
-        "the node only puts its parts together", f"{BELOW_SYNC} swarm.sync public.screening swarm.roles"
+        "the node only puts its parts together", f"{BELOW_SYNC} swarm.extension swarm.sync swarm.roles"
     ),
     "run": _layer(
         "a run receives its model as functions and plain data, and displays nothing",
@@ -128,14 +127,39 @@ LAYERS: Mapping[str, Layer] = {
         "numpy torch msgspec",
     ),
     "diloco.ranks": _layer("the processes of one worker only exchange tensors", "", "numpy torch msgspec"),
+    "diloco.policy": _layer("a policy connects a learner to a node", f"{UTILS} {SWARM} diloco diloco.outer", "msgspec"),
     "diloco.rounds": _layer(
-        "the node's side of training needs no torch", f"{UTILS} {SWARM} run diloco.outer", "msgspec blake3"
+        "the node's side of training needs no torch",
+        f"{UTILS} {SWARM} run diloco.outer diloco.policy",
+        "msgspec blake3",
     ),
     "diloco": _layer(
         "an attached model needs none of our own models",
-        f"{UTILS} swarm.crdt swarm.codec swarm.store {NODE} run diloco.outer diloco.ranks diloco.rounds",
+        f"{UTILS} swarm.crdt swarm.codec swarm.store {NODE} run diloco.outer diloco.policy diloco.ranks diloco.rounds",
         "numpy torch msgspec blake3 transformers",
     ),
+    "public.protocol": _layer(
+        "messages know neither side", "swarm.crdt swarm.codec swarm.sync swarm.transport", "msgspec"
+    ),
+    "public.signs": _layer("a format needs only arrays", "utils.files", "numpy"),
+    "public.limits": _layer("the limits are plain arithmetic", "swarm.crdt swarm.codec public.protocol"),
+    "public.reasons": _layer("`status` must start quickly"),
+    "public.screening": _layer(
+        "screening is arithmetic, which the benchmarks run without a node",
+        f"utils.coordinates utils.files swarm.crdt swarm.codec {PUBLIC_SHARED}",
+        "numpy msgspec blake3",
+    ),
+    "public.guest": _layer(
+        "a guest knows its aggregator only by its receipts",
+        f"{UTILS} {SWARM} diloco diloco.outer diloco.policy {PUBLIC_SHARED}",
+        "msgspec blake3",
+    ),
+    "public.aggregator": _layer(
+        "an aggregator knows its guests only by their submissions, and does not train",
+        f"{UTILS} {SWARM} run {PUBLIC_SHARED} public.screening",
+        "numpy msgspec blake3",
+    ),
+    "public": _layer("a public run receives its model as functions", f"{SWARM} run {PUBLIC}", "msgspec"),
     "lm.tokenizer": _layer("only learning a tokenizer needs a library", "kernels", "numpy", "tokenizers"),
     "models.spiking.layers": _layer(
         "neurons and layers do not depend on any model", "kernels lm.tokenizer", "numpy torch triton"
@@ -158,7 +182,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "lm": _layer(
         "the modules of lm know a model only as a family, and display nothing",
-        f"{BELOW_LM} {LM} lm.train",
+        f"{BELOW_LM} {PUBLIC} {LM} lm.train",
         "numpy msgspec blake3 torch",
         "safetensors",
     ),
@@ -204,7 +228,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "ui.cli": _layer(
         "a subcommand only parses and prints",
-        f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.ranks diloco.rounds {LM} lm.train "
+        f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.ranks diloco.rounds public.reasons {LM} lm.train "
         f"{MODELS} models.spiking.export ui.display ui.dashboard ui.site ui.demo",
         "torch numpy msgspec typer rich",
     ),
@@ -238,10 +262,10 @@ PURE_STDLIB = frozenset(
 
 ASYNC_LAYERS = frozenset(
     {"swarm.clock", "swarm.sync", "swarm.roles", "swarm.node", "swarm.transport", "run", "diloco", "diloco.rounds"}
-    | {"lm", "ui.dashboard", "ui.demo", "ui.cli"}
+    | {"public", "public.guest", "public.aggregator", "lm", "ui.dashboard", "ui.demo", "ui.cli"}
 )
 
-SIMULATED_LAYERS = frozenset({*NODE.split(), "diloco.rounds"})
+SIMULATED_LAYERS = frozenset({*NODE.split(), *PUBLIC.split(), "diloco.policy", "diloco.rounds"})
 INJECTED = "a node receives its clock and rng as arguments, so that simulations are reproducible"
 UNSAFE = frozenset(["pickle", "cPickle", "_pickle", "dill", "cloudpickle", "joblib", "shelve", "marshal"])
 
@@ -532,6 +556,11 @@ VIOLATIONS = [
     ("misc.py", "import math", "unknown subpackage 'misc'"),
     ("swarm/x.py", "import numpy", "needs its own entry"),
     ("run/x.py", "from spikemesh import SpikingLM", "receives its model"),
+    ("swarm/node.py", "from spikemesh.public.protocol import Receipt", "only puts its parts together"),
+    ("swarm/sync/x.py", "import spikemesh.public.signs", "a node runs without torch"),
+    ("run/x.py", "def f():\n    from spikemesh.public import status", "receives its model"),
+    ("diloco/x.py", "from spikemesh.public.guest.rounds import GuestRounds", "an attached model"),
+    ("diloco/rounds/x.py", "from spikemesh.public.limits import get_round_s", "the node's side of training"),
     ("run/x.py", "import spikemesh", "receives its model"),
 ]
 
@@ -542,9 +571,24 @@ def test_checker_reports_violation(path: str, source: str, reason: str) -> None:
     assert any(reason in text for text in found), found
 
 
+@pytest.mark.parametrize("path", ["hook.py", "learner.py", "policy.py", "rounds/manager.py"])
+def test_training_leaves_guests_to_their_policy(path: str) -> None:
+    assert not re.search("guest|aggregat", (PACKAGE / "diloco" / path).read_text("utf-8"), re.IGNORECASE)
+
+
 # A syntax tree cannot show indirect imports, so these tests check what a fresh process loads.
 
-TORCH_FREE = ["kernels", "checkpoint", *SWARM.split(), "diloco.rounds.worker", "run.join", "run.admin.commands", "api"]
+TORCH_FREE = [
+    "kernels",
+    "checkpoint",
+    *SWARM.split(),
+    "diloco.rounds.worker",
+    "public.extension",
+    "public.guest.rounds",
+    "run.join",
+    "run.admin.commands",
+    "api",
+]
 
 
 def list_loaded_modules(code: str) -> set[str]:

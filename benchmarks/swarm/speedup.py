@@ -33,7 +33,7 @@ from benchmarks.swarm.speedup_parts.processes import measure_processes
 from benchmarks.swarm.speedup_parts.reference import LoneCurve, Setting
 from benchmarks.swarm.speedup_parts.runs import Lab, Overrides, Result, Setup, SwarmRun
 from benchmarks.swarm.speedup_parts.setups import MUON, SHORT, SHORT_MEMBERS, SPIKING, TRANSFORMER, TRANSFORMER_GUESTS
-from spikemesh.swarm.codec import Rejection
+from spikemesh.public.protocol import Rejection
 
 BPB = "bits per byte"
 

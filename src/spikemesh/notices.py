@@ -87,7 +87,6 @@ class Code(StrEnum):
     ROLLED_BACK = auto()
     SEALER_ROLE_GAINED = auto()
     SEALER_ROLE_LOST = auto()
-    SEALER_LACKS_LOSS = auto()
     SEAL_FAILED = auto()
     SCORING_FAILED = auto()
     COHORT_CLOSED = auto()

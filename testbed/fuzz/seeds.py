@@ -16,6 +16,8 @@ from spikemesh.lm.dataset import STANDARD_LIBRARY, ReplacedDataset, RunDataset
 from spikemesh.lm.train import TrainConfig
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights, write_model_file
 from spikemesh.models.transformers import files
+from spikemesh.public import signs
+from spikemesh.public.protocol import Outcome, Receipt, Rejection, Submission
 from spikemesh.swarm import codec, crdt
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
@@ -79,10 +81,10 @@ def make_sign_deltas() -> list[bytes]:
     for index, size in enumerate(MODEL_SIZES):
         # The denser deltas of the largest model would be longer than the fuzzer's inputs.
         for stride in (4, 16) if size > CHUNK_COORDINATES else (1, 2):
-            delta = codec.SignDelta.from_values(
-                rng.standard_normal(size, np.float32), codec.Selection(stride, stride - 1)
+            delta = signs.SignDelta.from_values(
+                rng.standard_normal(size, np.float32), signs.Selection(stride, stride - 1)
             )
-            seeds.append(bytes([index]) + codec.encode_signs([delta], size))
+            seeds.append(bytes([index]) + signs.encode_signs([delta], size))
     return seeds
 
 
@@ -124,6 +126,16 @@ def make_pages() -> list[bytes]:
     return [pack_records(HISTORY)]
 
 
+def make_guest_messages() -> list[bytes]:
+    messages = [
+        Submission(),
+        Submission(record=b"record", start_time_s=1e9),
+        Receipt(state="full", due_s=0.0, max_bytes=0, aggregate_seq=3, other_aggregators=(PEER,)),
+        Receipt(state="queued", due_s=1.0, max_bytes=9, outcomes=(Outcome(1, Rejection.COPY),)),
+    ]
+    return list(map(encode, messages))
+
+
 def make_messages() -> list[bytes]:
     ids = tuple(record.id for record in RECORDS[:2])
     sync = replace(crdt.make_push(REPLICA), set_digest=bytes(32))
@@ -138,10 +150,8 @@ def make_messages() -> list[bytes]:
         codec.BlobPart(data=b"part", total_bytes=9),
         codec.GetPartHashes(hash=RUN_ID),
         codec.PartHashes(total_bytes=9, hashes=ids),
-        codec.Submission(),
-        codec.Submission(record=b"record", start_time_s=1e9),
-        codec.Receipt(state="full", due_s=0.0, max_bytes=0, aggregate_seq=3, other_aggregators=(PEER,)),
-        codec.Receipt(state="queued", due_s=1.0, max_bytes=9, outcomes=(codec.Outcome(1, codec.Rejection.COPY),)),
+        codec.ExtensionRequest(data=b"request"),
+        codec.ExtensionReply(data=b"reply"),
         codec.Refusal(reason="busy", text="try again"),
         replace(sync, fingerprints={"": bytes(16)}),
         replace(sync, fingerprints={"a": bytes(16)}, id_lists={ids[0].hex()[0]: (ids[0], RUN_ID)}),

@@ -37,7 +37,8 @@ from spikemesh.lm.train import TrainConfig
 from spikemesh.models.spiking.model import ModelConfig, read_model_file
 from spikemesh.models.spiking.model.runtime_file import find_runtime_file
 from spikemesh.models.transformers import files
-from spikemesh.public.aggregator.schedule import get_round_s
+from spikemesh.public import protocol, signs
+from spikemesh.public.limits import get_round_s
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.monitor.audit import audit
 from spikemesh.swarm import codec, crdt
@@ -111,12 +112,12 @@ _make_zero = cache(crdt.Accumulator.zero)
 
 def check_signs(data: bytes) -> bool:
     size, wire = seeds.split_delta_input(data)
-    if (delta := try_decode(codec.read_signs, wire, num_coordinates=size)) is None:
+    if (delta := try_decode(signs.read_signs, wire, num_coordinates=size)) is None:
         return False
-    assert codec.encode_signs([delta], size) == wire
+    assert signs.encode_signs([delta], size) == wire
     values = delta[:]
     assert values.shape == (size,) and np.isfinite(values).all()
-    assert np.array_equal(codec.SignDelta.from_values(values, delta.selection)[:], values)
+    assert np.array_equal(signs.SignDelta.from_values(values, delta.selection)[:], values)
     start = zlib.crc32(data) % size
     assert np.array_equal(delta[start:], values[start:])
     return True
@@ -193,6 +194,16 @@ def check_message(data: bytes) -> bool:
         response = crdt.respond(seeds.REPLICA, message)
         assert codec.decode_message(codec.encode_message(response)) == response
     return True
+
+
+def check_guest_message(data: bytes) -> bool:
+    """Decode `data` as a submission and as a receipt."""
+    is_valid = False
+    for decode in (protocol.decode_submission, protocol.decode_receipt):
+        if (message := try_decode(decode, data)) is not None:
+            assert decode(encode(message)) == message
+            is_valid = True
+    return is_valid
 
 
 def check_ticket(data: bytes) -> bool:
@@ -333,6 +344,7 @@ TARGETS = {
     "manifest": Target(check_manifest, seeds.make_manifests, mutate_msgpack),
     "page": Target(check_page, seeds.make_pages),
     "message": Target(check_message, seeds.make_messages, mutate_msgpack),
+    "guest_message": Target(check_guest_message, seeds.make_guest_messages, mutate_msgpack),
     "ticket": Target(check_ticket, seeds.make_tickets, mutate_msgpack),
     "genesis": Target(check_genesis, seeds.make_geneses, mutate_msgpack),
     "dataset": Target(check_dataset, seeds.make_datasets, mutate_msgpack),

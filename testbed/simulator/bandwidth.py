@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
-from spikemesh.errors import PeerUnreachable
+from spikemesh.errors import PeerRefused, PeerUnreachable
 from spikemesh.swarm.codec import BlobPart, decode_message
 from spikemesh.swarm.transport import Handler, Limits, MemberCheck, PeerAddress, TransportStatistics, assume_stranger
 from spikemesh.swarm.transport.base import SMALL_MESSAGE_BYTES
@@ -185,8 +185,12 @@ class LimitedTransport:
         self.received_bytes: Any = Counter()
 
     async def start(self, handler: Handler) -> None:
-        self._handler = handler
-        self._dispatcher = Dispatcher(handler, LIMITS, lambda peer_id: self.is_member(peer_id))
+        if self.address.id not in self._network.transports:
+            await self.open()
+        self._dispatcher.handler = handler
+
+    async def open(self) -> None:
+        self._dispatcher = Dispatcher(None, LIMITS, lambda peer_id: self.is_member(peer_id))
         self._network.transports[self.address.id] = self
         self._close_idle()
 
@@ -242,9 +246,11 @@ class LimitedTransport:
             await asyncio.sleep(delay_s)  # One timer for both directions halves the time that a simulation takes.
             connection.check_open()
             await network.carry(self, server, self._weigh(message), kind, connection)
+            if server._dispatcher.handler is None:
+                raise PeerRefused(f"peer {server.address} is still starting", "starting")
             # A reply holds no permit and no memory while it travels, because QUIC buffers a whole part at once.
             async with server._dispatcher.handler_permits.hold(own_id):
-                reply = await server._handler(own_id, message)
+                reply = await server._dispatcher.handler(own_id, message)
             connection.check_open()
             num_bytes = self._weigh(reply)
             is_tracked = num_bytes > SMALL_MESSAGE_BYTES and not server.is_member(own_id)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from pathlib import Path
 from typing import Any, cast
@@ -22,9 +22,13 @@ from spikemesh.diloco.round_length import RoundLength
 from spikemesh.diloco.rounds.manager import RoundManager
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Code, Notice
+from spikemesh.public.extension import PublicExtension
+from spikemesh.public.screening.model import ScreeningModel
+from spikemesh.run.config.link import FAST_LINK
+from spikemesh.run.config.link import Link as NodeLink
 from spikemesh.swarm.clock import Offload, run_inline
 from spikemesh.swarm.codec import compute_run_id
-from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis
+from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import BUDGET_BYTES, Ledger
 from spikemesh.swarm.ledger.store_protocol import NodeStorage
@@ -42,7 +46,7 @@ from testbed.simulator.fixtures import (
     encode_changes,
     make_identity,
 )
-from testbed.simulator.guests import to_signs
+from testbed.simulator.guests import make_policy
 from testbed.simulator.memory_transport import Link, MemoryNetwork, MemoryTransport
 
 STEP_TOKENS = 2
@@ -97,11 +101,14 @@ class Cluster:
         has_admin_key: bool | None = None,
         offload: Offload = run_inline,
         clock: VirtualClock | None = None,
+        screening: ScreeningModel | None = None,
+        link: NodeLink = FAST_LINK,
         **options: Any,
     ) -> Node:
         """Start or restart node `number`, and bootstrap it from `contacts`. `prepare` can modify it first.
 
-        By default, only node 0 has the admin key. `options` are passed to `Node`.
+        By default, only node 0 has the admin key. A node of a public run gets a `PublicExtension` with `screening` and
+        `link`. `options` are passed to `Node`.
         """
         stack = AsyncExitStack()
         store = self._store(folder or f"node-{number}", stack)
@@ -119,6 +126,8 @@ class Cluster:
             admin_key=ADMIN_KEY if (number == 0 if has_admin_key is None else has_admin_key) else None,
             **options,
         )
+        if self.genesis.is_public:
+            node.extension = PublicExtension(node, screening, link)
         prepare(node)
         # Look up the handler on each request, because tests replace it.
         await transport.start(lambda peer_id, request: node.handler(peer_id, request))
@@ -210,8 +219,14 @@ class NumpyTrainer(LocalModel):
 class FakeOuterOptimizer:
     """Works on the weights of a `NumpyTrainer`, whose `rebase` and `compute_update` tests may replace."""
 
+    scratch_folder = None
+
     def __init__(self, trainer: NumpyTrainer) -> None:
         self._trainer = trainer
+
+    @property
+    def num_coordinates(self) -> int:
+        return len(self._trainer.base)
 
     @property
     def merged(self) -> Vector:
@@ -231,12 +246,15 @@ class FakeOuterOptimizer:
         result = self._trainer.compute_update(num_workers, staleness)
         return dataclasses.replace(result, num_tokens=max(result.num_tokens, num_tokens))
 
-    def compute_guest_update(self, num_workers: int, *, num_tokens: int, **_: object) -> RoundResult:
+    def end_round(self, max_change: float) -> int:
+        self._trainer.updates.append((0, 0.0))
+        return len(self._trainer.updates)
+
+    def extract(self, take: Callable[[npt.NDArray[np.float32]], object]) -> Iterator[object]:
         trainer = self._trainer
-        trainer.updates.append((num_workers, 0.0))
-        delta = to_signs(trainer.live - trainer.base)
+        sent = take(trainer.live - trainer.base)
         trainer.live = trainer.base.copy()
-        return RoundResult(delta=delta, weight=WEIGHT_ONE, num_tokens=num_tokens)
+        yield sent
 
     def check_loss(self, result: RoundResult, evaluate: object) -> None:
         return None
@@ -255,9 +273,8 @@ class LimitedRounds(RoundManager):
         super().__init__(**arguments)
         self._num_rounds = num_rounds
 
-    @property
-    def is_finished(self) -> bool:
-        return super().is_finished or (self.num_completed >= self._num_rounds and not self.is_rolled_back)
+    def _is_budget_spent(self) -> bool:
+        return super()._is_budget_spent() or self.num_completed >= self._num_rounds
 
 
 def make_virtual_volunteer(
@@ -291,15 +308,16 @@ def make_virtual_volunteer(
                 hook.sync()
                 await wait_for_jobs(hook)
             if not hook.is_done:
-                volunteer.rounds.guest.start_step()
+                hook.start_step()
                 if step_s:
                     await asyncio.sleep(step_s)
                 hook.after_step(trainer.train_step(hook.progress))
                 await wait_for_jobs(hook)
 
-    worker = Worker(node=node, loop=run_loop, folder=folder, get_pause_reason=get_pause_reason)
+    options = {"node": node, "folder": folder, "get_pause_reason": get_pause_reason, "policy": make_policy(node)}
+    worker = Worker(loop=run_loop, **options)
     if num_rounds is not None:
-        worker.rounds = LimitedRounds(num_rounds, node=node, folder=folder, get_pause_reason=get_pause_reason)
+        worker.rounds = LimitedRounds(num_rounds, **options)
     return worker
 
 

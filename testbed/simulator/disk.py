@@ -75,6 +75,7 @@ class MemoryStore:
     def __init__(self) -> None:
         self.blobs = MemoryBlobs()
         self.pieces = MemoryBlobs()
+        self.outbox = MemoryBlobs()
         self.history_keys = MemoryKeyTable()
         self._values: dict[str, bytes] = {}
         self._records: dict[bytes, None] = {}

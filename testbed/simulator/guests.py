@@ -1,6 +1,6 @@
-"""A toy model with which a simulated sealer screens updates, and guests that train it.
+"""A toy model with which a simulated aggregator screens updates, and guests that train it.
 
-Give a sealer `Node(screening=toy.screening)`, and a node without an invite a `SimulatedGuest`. The run must be public.
+Start an aggregator with `screening=toy.screening`, and give a node without an invite a `SimulatedGuest`.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -16,9 +16,14 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.errors import DataUnavailable
-from spikemesh.public.aggregator.schedule import get_round_s
+from spikemesh.public.aggregator.aggregator import Aggregator
+from spikemesh.public.extension import PublicExtension
+from spikemesh.public.guest.guest import Guest
+from spikemesh.public.guest.rounds import GuestRounds
+from spikemesh.public.guest.state import Obstacle, Training, Waiting
 from spikemesh.public.screening.model import ScreeningModel
-from spikemesh.swarm.codec import Selection, SignDelta, encode_signs, select_groups, sign_record
+from spikemesh.public.signs import Selection, SignDelta, encode_signs, select_groups
+from spikemesh.swarm.codec import sign_record
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, Update
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import Vector
@@ -39,9 +44,9 @@ class QuadraticModel:
     """A model whose loss is the mean squared distance from a fixed optimum.
 
     Attributes:
-        screening: What a sealer needs to screen this model's updates.
-        is_available: Set this to False to make the sealer's measurements fail, as in an outage of its data.
-        num_gradients: How many gradients the sealers have computed.
+        screening: What an aggregator needs to screen this model's updates.
+        is_available: Set this to False to make the aggregator's measurements fail, as in an outage of its data.
+        num_gradients: How many gradients the aggregators have computed.
     """
 
     def __init__(self, theta0: npt.NDArray[np.float32] = THETA0) -> None:
@@ -86,8 +91,31 @@ def to_signs(changes: npt.NDArray[np.float32], selection: Selection = ALL_GROUPS
     return bytes(encode_signs([SignDelta.from_values(changes, selection)], len(changes)))
 
 
+def get_guest(node: Node) -> Guest:
+    """Return the guest's side of a node of a public run."""
+    assert isinstance(node.extension, PublicExtension)
+    return node.extension.guest
+
+
+def get_aggregator(node: Node) -> Aggregator:
+    """Return the aggregator's side of a node that can screen updates."""
+    assert isinstance(node.extension, PublicExtension) and node.extension.aggregator is not None
+    return node.extension.aggregator
+
+
+def get_obstacle(node: Node) -> Obstacle | None:
+    """Return why a guest is paused, or None if it is not."""
+    state = get_guest(node).state
+    return state.obstacle if isinstance(state, Waiting) else None
+
+
+def make_policy(node: Node) -> GuestRounds | None:
+    """Return the policy that the built-in trainer would pass to its `Worker`."""
+    return GuestRounds(node.extension.guest) if isinstance(node.extension, PublicExtension) else None
+
+
 class SimulatedGuest:
-    """Hands updates of a `QuadraticModel` to a node's submitter, as a guest's training does.
+    """Hands updates of a `QuadraticModel` to a node's `Guest`, as a guest's training does.
 
     Attributes:
         signal: See `QuadraticModel.make_changes`.
@@ -104,14 +132,15 @@ class SimulatedGuest:
         return self.node.ledger.records.count_credit(self.node.id).num_updates
 
     async def submit(self, **fields: Any) -> Record:
-        """End a round, and return its update without waiting for a sealer. `fields` replace those of the update."""
+        """End a round, and return its update without waiting for its delivery. `fields` replace those of the update."""
         node = self.node
         ledger = node.ledger
-        assert ledger.outbox.unsent is None
-        newest = ledger.outbox.newest
+        guest = get_guest(node)
+        assert guest.outbox.unsent is None
+        newest = guest.outbox.newest
         seq = 1 if newest is None else newest.body.seq + 1
         seed = int.from_bytes(blake3(node.id + seq.to_bytes(8)).digest(8))
-        selection = select_groups(ledger.num_coordinates, node.submitter.max_bytes, seq)
+        selection = select_groups(ledger.num_coordinates, guest.max_bytes, seq)
         delta = self._model.make_signs(ledger.materialize(ledger.replica.accumulator), seed, self.signal, selection)
         update = Update(
             run_id=ledger.run_id,
@@ -126,19 +155,19 @@ class SimulatedGuest:
             name=node.name,
         )
         record = sign_record(replace(update, **fields), node.context.identity.private_key)
-        await node.submitter.add(record, delta)
+        await guest.deliver(record, delta)
         return record
 
     async def train(self, num_rounds: float = math.inf) -> None:
         """Submit an update whenever one is due, for `num_rounds` or until canceled."""
         node = self.node
-        submitter = node.submitter
-        submitter.set_training(True)
+        guest = get_guest(node)
+        guest.set_training(True)
         num_completed = 0
         while num_completed < num_rounds:
-            poll_s = get_round_s(node.ledger.records) / 32
-            while submitter.remaining_s > poll_s:
+            poll_s = guest.round_s / 32
+            while not isinstance(guest.state, Training) or guest.state.due_s - node.clock.boottime_s() > poll_s:
                 await node.clock.sleep(poll_s)
             await self.submit()
             num_completed += 1
-        submitter.set_training(False)
+        guest.set_training(False)

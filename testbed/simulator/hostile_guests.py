@@ -1,4 +1,4 @@
-"""Strangers who try to keep the guests of a `PublicSwarm` from getting aggregates, or its sealers from getting updates."""
+"""Strangers who try to keep the guests of a `PublicSwarm` from getting aggregates."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ from spikemesh.swarm.codec import (
 )
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync import multipart
-from spikemesh.swarm.sync.service import DeferredHandler
 from spikemesh.swarm.transport import PeerAddress
 from testbed.simulator.bandwidth import LimitedTransport
 from testbed.simulator.public_swarm import PublicSwarm
@@ -67,7 +66,7 @@ def misbehave(misconduct: Misconduct) -> Callable[[Node], None]:
 
 async def connect(swarm: PublicSwarm) -> LimitedTransport:
     transport = LimitedTransport(swarm.network, swarm.rng.randbytes(32))
-    await transport.start(DeferredHandler())
+    await transport.open()
     return transport
 
 

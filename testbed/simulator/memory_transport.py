@@ -71,11 +71,19 @@ class MemoryTransport:
         return False
 
     async def start(self, handler: Handler) -> None:
-        if self._dispatcher is not None or self._closed:
+        if self._dispatcher is None:
+            await self.open()
+        assert self._dispatcher is not None
+        if self._dispatcher.handler is not None or self._closed:
             raise ValueError("a transport can be started only once")
+        self._dispatcher.handler = handler
+
+    async def open(self) -> None:
+        if self._dispatcher is not None or self._closed:
+            raise ValueError("a transport can be opened only once")
         if self.address.id in self._network.nodes:
             raise ValueError(f"peer {self.address} is already in this network")
-        self._dispatcher = Dispatcher(handler, self._limits)
+        self._dispatcher = Dispatcher(None, self._limits)
         self._network.nodes[self.address.id] = self
 
     async def request(self, peer: PeerAddress, message: bytes, *, timeout_s: float, max_reply_bytes: int) -> bytes:

@@ -28,12 +28,13 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.errors import PeerUnreachable
-from spikemesh.public.aggregator.traffic import Link
-from spikemesh.public.guest.applicant import Applicant
-from spikemesh.public.limits import compute_default_round_s
-from spikemesh.run.bootstrap import Contact, fetch_weights_from_peers
-from spikemesh.swarm.codec import PART_BYTES, Selection, compute_run_id
+from spikemesh.public.extension import PublicExtension
+from spikemesh.public.signs import Selection
+from spikemesh.run.config.link import Link
+from spikemesh.run.initial_weights import download_initial_weights
+from spikemesh.swarm.codec import PART_BYTES, compute_run_id
 from spikemesh.swarm.crdt import BlobRef, Manifest
+from spikemesh.swarm.crdt.aggregates import compute_default_round_s
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
@@ -41,7 +42,6 @@ from spikemesh.swarm.sync import multipart
 from spikemesh.swarm.sync.catch_up import CatchUp
 from spikemesh.swarm.sync.downloader import Source
 from spikemesh.swarm.sync.gossip import GossipConfig
-from spikemesh.swarm.sync.service import DeferredHandler
 from spikemesh.utils.coordinates import TensorSpec, count_chunks
 from testbed.simulator.bandwidth import LimitedNetwork, LimitedTransport
 from testbed.simulator.clock import VirtualClock
@@ -54,24 +54,25 @@ NUM_PARAMETERS = 680_617_740
 CHUNK_BYTES = 336_000
 LINK_BYTES_PER_S = 50e6 / 8
 SERVER_LINK = Link(100, 100)
-NUM_SEALERS = 3
-ROUND_S = compute_default_round_s(NUM_PARAMETERS, NUM_SEALERS)
+NUM_AGGREGATORS = 3
+ROUND_S = compute_default_round_s(NUM_PARAMETERS, NUM_AGGREGATORS)
 MERGE_S = 20.0
 """How long a node takes to merge an aggregate of `10b` or to adopt a manifest. It announces neither before that."""
 CLOSE_S = 240.0
-"""How long a sealer takes to screen a cohort and to compute its aggregate."""
+"""How long an aggregator takes to screen a cohort and to compute its aggregate."""
 
 LAG_POLL_S = 5.0
 
 SCALED_CONSTANTS = (
     *("MIN_BYTES_PER_S", "MIN_DISK_BYTES_PER_S", "MIN_MERGED_PER_S", "TURN_COORDINATES_PER_S", "SMALL_MESSAGE_BYTES"),
     *("MAX_OVERDUE_BYTES", "MAX_DOWNLOADED_BYTES", "PATIENCE_BYTES_PER_S", "FIRST_BYTES_PER_S", "FLOOR_BYTES_PER_S"),
+    "SMALL_MODEL_BYTES",
     *("MIN_GOOD_BYTES_PER_S", "LINGER_BYTES_PER_S", "FIRST_ALLOWANCE_BYTES", "MAX_ALLOWANCE_BYTES"),
 )
 SCALED_PACKAGES = (
     "spikemesh.swarm.sync",
     "spikemesh.swarm.roles",
-    "spikemesh.public.screening",
+    "spikemesh.public",
     "spikemesh.swarm.node",
 )
 
@@ -83,15 +84,15 @@ class Setup:
     """The real run for which a swarm stands.
 
     Attributes:
-        assumed_link: What the sealers believe their `sealer_link` to be.
+        assumed_link: What the aggregators believe their `aggregator_link` to be.
         guest_links: The guests get these in turn.
         gossip_mbit: What each node's upload is lowered by, because small messages take no time in the simulator.
     """
 
     num_parameters: int = NUM_PARAMETERS
-    num_sealers: int = NUM_SEALERS
+    num_aggregators: int = NUM_AGGREGATORS
     round_s: float = ROUND_S
-    sealer_link: Link = SERVER_LINK
+    aggregator_link: Link = SERVER_LINK
     assumed_link: Link = SERVER_LINK
     guest_links: tuple[Link, ...] = (Link(50, 50),)
     gossip_mbit: float = 0.0
@@ -115,7 +116,7 @@ def scale_limits() -> Iterator[None]:
             for name, value in values.items():
                 stack.enter_context(mock.patch.object(module, name, value))
         # These timers have nothing to do here, and would take much of the simulation's time.
-        stack.enter_context(mock.patch("spikemesh.swarm.sync.gossip.SEALER_REDIAL_S", 120.0))
+        stack.enter_context(mock.patch("spikemesh.public.guest.contact.REDIAL_S", 120.0))
         stack.enter_context(mock.patch("spikemesh.swarm.sync.repair.PERIOD_S", ROUND_S))
         cache_bytes = multipart.MAX_CACHE_BYTES // SCALE
         stack.enter_context(mock.patch.object(multipart.MemoryPartCache.__init__, "__defaults__", (cache_bytes,)))
@@ -130,9 +131,9 @@ async def offload_slowly(size: float, work: Callable[..., Any], /, *args: Any) -
         for record, delta in args[0]:  # `Ledger.insert` stores the deltas first, and peers can then download them.
             blobs.put_verified(record.body.delta_hash, delta)
         await asyncio.sleep(size * MERGE_S)
-    elif name in ("adopt", "_publish"):
+    elif name in ("adopt", "publish_aggregate"):
         await asyncio.sleep(size * MERGE_S)
-    elif name == "close":
+    elif name == "_screen":
         await asyncio.sleep(size * CLOSE_S)
     return work(*args)
 
@@ -159,7 +160,7 @@ class _Blobs(MemoryBlobs):
 
 
 class PublicSwarm:
-    """The sealers of a `Setup` and any number of guests. Use it as an async context manager, inside `scale_limits`.
+    """The aggregators of a `Setup` and any number of guests. Use it as an async context manager, inside `scale_limits`.
 
     Attributes:
         guests: The honest guests that have caught up, and train.
@@ -187,7 +188,7 @@ class PublicSwarm:
         self.network = LimitedNetwork(
             bytes_per_s=LINK_BYTES_PER_S, rng=self.rng, blob_scale=SCALE, manifest_bytes=manifest_bytes
         )
-        self.sealers: list[Node] = []
+        self.aggregators: list[Node] = []
         self.guests: list[SimulatedGuest] = []
         self.lags_s: list[float] = []
         self.num_snapshots = 0
@@ -196,25 +197,25 @@ class PublicSwarm:
         stand_ins = (self.rng.randbytes(CHUNK_BYTES // SCALE) for _ in range(num_chunks))
         self._stand_ins = {blake3(data).digest(): data for data in stand_ins}
         self._tasks: list[asyncio.Task[Any]] = []
-        self._stack = contextlib.ExitStack()
         self._indices = itertools.count()
         self._aggregates: dict[bytes, float] = {}  # When each was signed.
         self._lacking: dict[bytes, list[SimulatedGuest]] = {}
 
     async def __aenter__(self) -> PublicSwarm:
-        for _ in range(self._setup.num_sealers):
-            self.sealers.append(await self.start_node())
-        admin = self.sealers[0].admin
+        for _ in range(self._setup.num_aggregators):
+            self.aggregators.append(await self.start_node())
+        admin = self.aggregators[0].admin
         assert admin is not None
-        for sealer in self.sealers[1:]:
-            await asyncio.sleep(self.rng.uniform(0, self._setup.round_s))  # A sealer's rounds begin when it is named.
-            await admin.apply(AddSealer(sealer.id))
+        for aggregator in self.aggregators[1:]:
+            await asyncio.sleep(
+                self.rng.uniform(0, self._setup.round_s)
+            )  # An aggregator's rounds begin when it is named.
+            await admin.apply(AddSealer(aggregator.id))
         await asyncio.sleep(5 * self._gossip.period_s)
         self.spawn(self._watch_lags())
         return self
 
     async def __aexit__(self, *_error: object) -> None:
-        self._stack.close()
         for task in self._tasks:
             task.cancel()
         results = await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -232,36 +233,27 @@ class PublicSwarm:
     async def start_node(
         self, *, has_weights: bool = True, needs_slot: bool = False, prepare: Callable[[Node], None] | None = None
     ) -> Node:
-        """Start a node that knows only the first sealer. It downloads the initial weights unless it `has_weights`."""
+        """Start a node that knows only the founder. It downloads the initial weights unless it `has_weights`."""
         setup = self._setup
         index = next(self._indices)
         rng = random.Random(self.rng.random())
-        contacts = tuple(sealer.transport.address for sealer in self.sealers[:1])
+        contacts = tuple(aggregator.transport.address for aggregator in self.aggregators[:1])
         transport = LimitedTransport(self.network, peer_id(index))
-        link = setup.sealer_link if index < setup.num_sealers else setup.guest_links[index % len(setup.guest_links)]
+        link = (
+            setup.aggregator_link
+            if index < setup.num_aggregators
+            else setup.guest_links[index % len(setup.guest_links)]
+        )
         transport.upload_bytes_per_s = (link.upload_mbit - setup.gossip_mbit) * 1e6 / 8
         transport.download_bytes_per_s = link.download_mbit * 1e6 / 8
-        handler = DeferredHandler()
-        transport.is_member = handler.is_member
-        transport.is_established = handler.is_established
-        await transport.start(handler)
-        applicant = Applicant(transport, self.genesis, contacts)
-        if needs_slot:
-            while not await _retry(applicant.ask):
-                await asyncio.sleep(applicant.period_s)
-            self._stack.enter_context(applicant.keep_slot())
-        if not has_weights:
-            cache = multipart.MemoryPartCache(2 * self.genesis.init_bytes)
-            contact = Contact(self.run_id, contacts)
-            await _retry(partial(fetch_weights_from_peers, transport, contact, self.genesis, cache, None, rng))
+        await transport.open()
 
         blobs = _Blobs()
-        blobs.put_verified(self.genesis.init_hash, self._initial_weights)
-        blobs.stand_ins = self._stand_ins if has_weights else {}
+        if has_weights:
+            blobs.put_verified(self.genesis.init_hash, self._initial_weights)
+            blobs.stand_ins = self._stand_ins
         store = MemoryStore()
         store.blobs = blobs
-        # A header does not shrink with the model, and must not cost the sealer slots.
-        update_ratio = Selection().count_bytes(len(self.theta0)) / Selection().count_bytes(setup.num_parameters)
         node = Node(
             identity=make_identity(index),
             ledger=Ledger(store, self.genesis, self.run_id, self.theta0, budget_bytes=0),
@@ -269,18 +261,27 @@ class PublicSwarm:
             clock=VirtualClock(),
             rng=rng,
             admin_key=ADMIN_KEY if index == 0 else None,
-            screening=self.model.screening if index < setup.num_sealers else None,
             gossip=self._gossip,
-            link=Link(*(mbit * update_ratio for mbit in setup.assumed_link)),
             offload=partial(offload_slowly, setup.num_parameters / NUM_PARAMETERS),
         )
-        applicant.is_starting = lambda: not node.submitter.has_trainer
-        # The sealers are the only members. Asking the ledger instead would take a third of the simulation's time.
-        node.peers.is_member = set(map(peer_id, range(setup.num_sealers))).__contains__  # type: ignore[assignment, method-assign]
+        # A header does not shrink with the model, and must not cost the aggregator slots.
+        update_ratio = Selection().count_bytes(len(self.theta0)) / Selection().count_bytes(setup.num_parameters)
+        assumed_link = Link(*(mbit * update_ratio for mbit in setup.assumed_link))
+        screening = self.model.screening if index < setup.num_aggregators else None
+        node.extension = PublicExtension(node, screening, assumed_link)
+        # The aggregators are the only members. Asking the ledger instead would take a third of the simulation's time.
+        node.peers.is_member = set(map(peer_id, range(setup.num_aggregators))).__contains__  # type: ignore[assignment, method-assign]
         self._use_stand_ins(node, blobs)
         if prepare is not None:
             prepare(node)
-        handler.bind(node.handler, node.peers)
+        transport.is_member = node.peers.is_member
+        transport.is_established = node.peers.is_established
+        if not has_weights:
+            node.add_contacts(contacts)
+            download = partial(download_initial_weights, node, contacts)
+            await _retry(partial(node.extension.download_when_admitted, download) if needs_slot else download)
+            store.pieces = MemoryBlobs()
+        await transport.start(node.handler)
         self.spawn(node.run())
         await node.bootstrap(contacts)
         return node
@@ -288,20 +289,20 @@ class PublicSwarm:
     def _use_stand_ins(self, node: Node, blobs: _Blobs) -> None:
         catch_up = node.catch_up
 
-        def copy_from_sealer(digest: bytes) -> None:
-            for sealer in self.sealers:
-                if sealer.ledger.store.blobs.has(digest):
-                    blobs.put_verified(digest, sealer.ledger.store.blobs.get(digest))
+        def copy_from_aggregator(digest: bytes) -> None:
+            for aggregator in self.aggregators:
+                if aggregator.ledger.store.blobs.has(digest):
+                    blobs.put_verified(digest, aggregator.ledger.store.blobs.get(digest))
 
         async def fetch_page(page: BlobRef, sources: Sequence[Source]) -> None:
             digest, data = next(iter(self._stand_ins.items()))
             await catch_up.download(digest, len(data), sources)
-            copy_from_sealer(page.hash)
+            copy_from_aggregator(page.hash)
 
         async def download_chunks(sizes: dict[bytes, int], sources: Sequence[Source]) -> None:
             self.num_snapshots += 1
             for digest in sizes:
-                copy_from_sealer(digest)
+                copy_from_aggregator(digest)
             try:
                 # Stand-ins that an interrupted attempt has stored are kept, as chunks are.
                 stored = set(blobs.hashes())
@@ -339,24 +340,24 @@ class PublicSwarm:
         await guest.train()
 
     async def time_newcomer(self) -> float:
-        """Start a node with nothing, and return the seconds until it has all aggregates that the first sealer has."""
+        """Start a node with nothing, and return the seconds until it has all aggregates that the founder has."""
         start_s = asyncio.get_running_loop().time()
         node = await self.start_node(has_weights=False)
-        while node.ledger.replica.digest != self.sealers[0].ledger.replica.digest:
+        while node.ledger.replica.digest != self.aggregators[0].ledger.replica.digest:
             await asyncio.sleep(LAG_POLL_S)
         return asyncio.get_running_loop().time() - start_s
 
     async def seal_after_next_aggregate(self) -> None:
-        """Have the first sealer seal at the worst moment, when no other node has its newest aggregate yet."""
-        sealer = self.sealers[0]
-        known = set(sealer.ledger.records.tail)
+        """Have the first aggregator seal at the worst moment, when no other node has its newest aggregate yet."""
+        aggregator = self.aggregators[0]
+        known = set(aggregator.ledger.records.tail)
 
         def has_new_aggregate() -> bool:
-            tail = sealer.ledger.records.tail
-            return any(key not in known and record.body.signer == sealer.id for key, record in tail.items())
+            tail = aggregator.ledger.records.tail
+            return any(key not in known and record.body.signer == aggregator.id for key, record in tail.items())
 
-        await sealer.admission.wait_for(has_new_aggregate)
-        await sealer.sealer.seal()
+        await aggregator.admission.wait_for(has_new_aggregate)
+        await aggregator.sealer.seal()
 
     @property
     def num_aggregates(self) -> int:
@@ -372,8 +373,8 @@ class PublicSwarm:
         while True:
             await asyncio.sleep(LAG_POLL_S)
             now_s = asyncio.get_running_loop().time()
-            for sealer in self.sealers:
-                for record in sealer.ledger.records.iter_newest(NUM_SEALERS):
+            for aggregator in self.aggregators:
+                for record in aggregator.ledger.records.iter_newest(NUM_AGGREGATORS):
                     if record.body.aggregate is not None and record.id not in self._aggregates:
                         self._aggregates[record.id] = record.body.time_s
                         self._lacking[record.id] = list(self.guests)

@@ -20,18 +20,19 @@ import numpy as np
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.outer.result import RoundResult, StepReport
 from spikemesh.diloco.rounds.worker import Worker
+from spikemesh.lm import public
 from spikemesh.lm import worker as training_side
 from spikemesh.models.model_functions import LANGUAGE_MODEL
+from spikemesh.public.guest import choice
 from spikemesh.public.screening import copies
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import pages
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, Update
 from spikemesh.swarm.ledger.ledger import Ledger
-from spikemesh.swarm.roles import sealer_choice
 from spikemesh.ui.cli import main
 from spikemesh.ui.cli.commands import join
-from testbed.simulator.guests import QuadraticModel
+from testbed.simulator.guests import QuadraticModel, get_guest, make_policy
 from testbed.volunteers.join import ACKNOWLEDGED, FakeTrainer, Gate, instrument
 
 NUM_COORDINATES = 50_000
@@ -45,7 +46,6 @@ TOY = QuadraticModel(THETA0 + 10)  # Even a long soak does not reach this optimu
 MODEL = replace(
     LANGUAGE_MODEL,
     make_evaluator=lambda *_: TOY.compute_loss,
-    make_screening_model=lambda *_: TOY.screening,
     estimate_typical_costs=None,
 )
 
@@ -130,10 +130,12 @@ async def make_worker(session: NodeSession, _: training_side.TrainingSetup) -> W
         node=session.node,
         loop=lambda worker: asyncio.to_thread(trainer.run, StepHook(trainer.learner, worker)),
         folder=session.folder.path,
+        policy=make_policy(session.node),
     )
     worker.start_round = Gate(journal, worker).start_round
     session.node.publish = partial(send_and_log, session.node.publish)
-    session.node.submitter.add = partial(send_and_log, session.node.submitter.add)
+    guest = get_guest(session.node)
+    guest.deliver = partial(send_and_log, guest.deliver)
     return worker
 
 
@@ -142,8 +144,9 @@ if __name__ == "__main__":
     copies.NUM_COMPARED = NUM_FINGERPRINTS
     copies.NUM_REMEMBERED = NUM_FINGERPRINTS
     join.LANGUAGE_MODEL = MODEL
+    public.make_screening_model = lambda *_: TOY.screening
     favorite = bytes.fromhex(os.environ[FAVORITE_VARIABLE])
-    sealer_choice.rank_aggregators = lambda sealers, _: sorted(sealers, key=lambda key: (key != favorite, key))
+    choice.rank_aggregators = lambda sealers, _: sorted(sealers, key=lambda key: (key != favorite, key))
     log_own_aggregates()
     instrument(cheap=True)
     training_side.make_worker = make_worker

@@ -27,6 +27,7 @@ import psutil
 from blake3 import blake3
 
 from spikemesh.diloco.hook import StepHook
+from spikemesh.diloco.rounds.manager import State
 from spikemesh.diloco.rounds.regressions import Evaluate
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm import worker as training_side
@@ -46,6 +47,7 @@ from spikemesh.ui.cli import main
 from spikemesh.utils.coordinates import TensorSpec, Vector
 from testbed.simulator.cluster import NumpyTrainer
 from testbed.simulator.fixtures import THETA0
+from testbed.simulator.guests import make_policy
 
 GATE = "gate"
 WAITING = "waiting"
@@ -72,7 +74,7 @@ class Gate:
         if this_round == self._last_round:  # Training continues after a pause.
             return
         self._last_round = this_round
-        while self._is_held() and not self._rounds.is_stopping:
+        while self._is_held() and self._rounds.state is not State.STOPPING:
             self._waiting.touch()
             time.sleep(POLL_S)
         self._waiting.unlink(missing_ok=True)
@@ -137,6 +139,7 @@ async def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) ->
     return Worker(
         node=session.node,
         loop=lambda volunteer: asyncio.to_thread(trainer.run, StepHook(trainer.learner, volunteer)),
+        policy=make_policy(session.node),
         folder=session.folder.path,
     )
 

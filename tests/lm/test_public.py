@@ -163,7 +163,8 @@ def test_other_nodes_do_not_import_torch(tmp_path: Path) -> None:
         "from spikemesh.models.model_functions import LANGUAGE_MODEL\n"
         "from spikemesh.run.folder import RunFolder\n"
         "folder = RunFolder(pathlib.Path(sys.argv[1]))\n"
-        "LANGUAGE_MODEL.make_screening_model(folder.read_genesis(), folder.read_config(), False)\n"
+        "from spikemesh.lm.public import make_screening_model\n"
+        "make_screening_model(folder.read_genesis(), folder.read_config(), False)\n"
         "assert 'torch' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", script, tmp_path / "run"], check=True, timeout=HANG_S)

@@ -9,7 +9,7 @@ import pytest
 
 from spikemesh.run.admin.history import list_members
 from spikemesh.run.monitor.collect import collect_statistics
-from testbed.simulator.guests import QuadraticModel
+from testbed.simulator.guests import QuadraticModel, get_guest
 from tests.public.aggregator.test_aggregator import GUEST, join_guest
 from tests.public.guest.test_rounds import ROUND_S, make_genesis, start_guest
 from tests.swarm.node.mesh import Mesh
@@ -17,12 +17,12 @@ from tests.swarm.node.mesh import Mesh
 
 @pytest.mark.genesis(make_genesis())
 async def test_lost_updates_are_counted_after_restarts_and_by_other_nodes(mesh: Mesh, model: QuadraticModel) -> None:
-    sealer = await mesh.join(0, aggregator=model.aggregator)
+    founder = await mesh.join(0, screening=model.screening)
     guest = await join_guest(mesh, model)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sealer.aggregator, "_publish", lambda *arguments: True)
+        patch.setattr("spikemesh.public.aggregator.aggregator.publish_aggregate", lambda *arguments: True)
         await asyncio.wait_for(guest.train(2), 8 * ROUND_S)
-        await mesh.wait_until(lambda: guest.node.ledger.outbox.unsent is None, timeout_s=ROUND_S)
+        await mesh.wait_until(lambda: get_guest(guest.node).outbox.unsent is None, timeout_s=ROUND_S)
         await mesh.stop(GUEST)
         await mesh.clock.sleep(2 * ROUND_S)
     guest = await join_guest(mesh, model)
@@ -33,12 +33,12 @@ async def test_lost_updates_are_counted_after_restarts_and_by_other_nodes(mesh: 
     await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=3 * ROUND_S)
     await mesh.seal()
     assert collect_statistics(guest.node).guest.num_unused == 2
-    assert [member.num_unused for member in list_members(sealer.ledger.records)] == [2, 0]
+    assert [member.num_unused for member in list_members(founder.ledger.records)] == [2, 0]
 
 
 @pytest.mark.genesis(make_genesis())
 async def test_credit_comes_within_the_stated_time(mesh: Mesh, model: QuadraticModel, tmp_path: Path) -> None:
-    await mesh.join(0, aggregator=model.aggregator)
+    await mesh.join(0, screening=model.screening)
     guest = await start_guest(mesh, model, tmp_path)
     await guest.wait_for_credit(mesh, num_rounds=4)
     deadlines_s: dict[int, list[float]] = {}  # By the number of updates that had credit at the time.

@@ -16,6 +16,8 @@ import pytest
 
 from spikemesh.errors import DataError, PeerUnreachable, TicketError, TransportError
 from spikemesh.notices import Code, Notice
+from spikemesh.public.extension import PublicExtension
+from spikemesh.public.protocol import Receipt
 from spikemesh.run import bootstrap
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.default_folder import NODES_VARIABLE, find_default_folder
@@ -25,7 +27,8 @@ from spikemesh.run.keys import get_current_ticket, get_public_ticket
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.startup import open_node
 from spikemesh.run.waiting import MAX_RETRY_S, PAGE_PERIOD_S, REMINDER_PERIOD_S
-from spikemesh.swarm.codec import PeerInfo, Receipt, decode_ticket
+from spikemesh.swarm.codec import PeerInfo, decode_ticket
+from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.sync.peers import to_peer_info
@@ -112,7 +115,7 @@ async def test_interrupted_download_of_the_weights_goes_on(
 ) -> None:
     sealer = Joined(founder.path)
     await sealer.wait_for(Code.NODE_STARTED)
-    with mock.patch.object(bootstrap, "fetch_blob", side_effect=PeerUnreachable("it has stopped")):
+    with mock.patch("spikemesh.swarm.sync.downloader.fetch_blob", side_effect=PeerUnreachable("it has stopped")):
         guest = Joined(URL)
         await guest.wait_for(Code.WAITING_FOR_RUN)
         await sealer.stop()
@@ -128,11 +131,12 @@ async def test_interrupted_download_of_the_weights_goes_on(
 async def test_newcomer_to_a_full_run_says_so_and_downloads_nothing(
     founder: RunFolder, page: mock.Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answer = mock.Mock(return_value=Receipt(state="full", due_s=0, max_bytes=0))
-    monkeypatch.setattr("spikemesh.swarm.sync.service.Service._take_submission", answer)
-    monkeypatch.setattr("spikemesh.run.startup.SMALL_MODEL_BYTES", 0)
+    answer = mock.Mock(return_value=encode(Receipt(state="full", due_s=0, max_bytes=0)))
+    monkeypatch.setattr("spikemesh.swarm.extension.Extension.answer", answer)
+    monkeypatch.setattr("spikemesh.public.guest.guest.SMALL_MODEL_BYTES", 0)
+    model = ModelFunctions(make_extension=lambda node, *_: PublicExtension(node))
     Joined(founder.path)
-    plan = prepare_join(URL, None, {}, mock.Mock(), model=ModelFunctions())
+    plan = prepare_join(URL, None, {}, mock.Mock(), model=model)
     events: list[Notice] = []
     task = asyncio.ensure_future(
         run_node(replace(plan, training=None), until=lambda work: work, listeners=[events.append])
@@ -140,11 +144,11 @@ async def test_newcomer_to_a_full_run_says_so_and_downloads_nothing(
     await asyncio.sleep(SOON_S)
     assert events[-1].code == Code.WAITING_FOR_SLOT
 
-    answer.return_value = Receipt(state="ready", due_s=0, max_bytes=0)
+    answer.return_value = encode(Receipt(state="ready", due_s=0, max_bytes=0))
     answer.reset_mock()
     await asyncio.sleep(10)
     assert Code.PEER_CONNECTED in {event.code for event in events} and not task.done()
-    assert answer.call_count > 1, "it keeps its place until its trainer starts"
+    assert answer.call_count > 1, "it keeps its slot until its trainer starts"
 
 
 async def test_newcomer_joins_through_another_sealer(founder: RunFolder, page: mock.Mock, tmp_path: Path) -> None:

@@ -11,8 +11,7 @@ from benchmarks.swarm.public_run_parts.attackers import Attack
 from benchmarks.swarm.support.emulation import Sealer, Swarm
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.public.screening.scores import average_gradients
-from spikemesh.swarm.codec import Selection, SignDelta
-from spikemesh.swarm.codec.signs import GROUP_SIZE
+from spikemesh.public.signs import GROUP_SIZE, Selection, SignDelta
 from spikemesh.utils.coordinates import Vector
 
 FIRST_PUBLIC_SCORE = 25.0

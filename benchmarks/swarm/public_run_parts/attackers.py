@@ -16,7 +16,7 @@ from benchmarks.swarm.support.emulation import Sealer, Swarm, Volunteer, make_ke
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.swarm.codec import Selection, SignDelta, encode_signs, read_signs
+from spikemesh.public.signs import Selection, SignDelta, encode_signs, read_signs
 
 HONEST_ROUNDS = 4
 CLAIM_RATIO = 10

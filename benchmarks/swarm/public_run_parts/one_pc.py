@@ -23,16 +23,18 @@ from spikemesh.errors import PeerUnreachable
 from spikemesh.lm.plan.aggregator import RELAYED_SHARE, AggregatorPlan
 from spikemesh.lm.plan.planner import Scenario, plan_run
 from spikemesh.lm.presets import load_preset
-from spikemesh.public.aggregator.traffic import HOME_LINK, Link
-from spikemesh.public.limits import estimate_delta_bytes
+from spikemesh.public.protocol import Submission, send_submission
+from spikemesh.public.signs import Selection
+from spikemesh.run.config.link import HOME_LINK, Link
 from spikemesh.run.costs.usage import DAY_S
-from spikemesh.swarm.codec import TOP_K, QuantizedDelta, Receipt, Selection, Submission, encode_delta
+from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta
+from spikemesh.swarm.crdt.aggregates import estimate_delta_bytes
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.gossip import GossipConfig
-from spikemesh.swarm.sync.rpc import call_peer
 from testbed.deltas import select_top_k
 from testbed.simulator import run_in_virtual_time
 from testbed.simulator.fixtures import make_update
+from testbed.simulator.guests import get_aggregator, get_guest
 from testbed.simulator.hostile_guests import connect, hold_permit
 from testbed.simulator.public_swarm import SCALE, PublicSwarm, Setup, scale_limits
 
@@ -46,9 +48,9 @@ GUEST_LINKS = (Link(25, 5), Link(50, 10), Link(50, 10), Link(100, 20), Link(250,
 SLOW_LINK = Link(16, 1)
 ONE_PC = Setup(
     num_parameters=PRESET.family.num_parameters,
-    num_sealers=1,
+    num_aggregators=1,
     round_s=ROUND_S,
-    sealer_link=HOME_LINK,
+    aggregator_link=HOME_LINK,
     assumed_link=HOME_LINK,
     guest_links=GUEST_LINKS,
     gossip_mbit=0.2,
@@ -101,7 +103,7 @@ def make_member_delta(swarm: PublicSwarm, seq: int) -> bytes:
 
 
 async def train_as_member(swarm: PublicSwarm) -> None:
-    sealer = swarm.sealers[0]
+    sealer = swarm.aggregators[0]
     ledger = sealer.ledger
     while True:
         await asyncio.sleep(MEMBER_ROUND_S)
@@ -116,17 +118,17 @@ async def train_as_member(swarm: PublicSwarm) -> None:
 
 
 def count_used(swarm: PublicSwarm) -> int:
-    records = swarm.sealers[0].ledger.records
+    records = swarm.aggregators[0].ledger.records
     return sum(records.count_credit(guest.node.id).num_updates for guest in swarm.guests)
 
 
 def compute_used_share(swarm: PublicSwarm) -> float:
     """Return the share of all updates so far that are in aggregates, apart from those on their way into the next."""
-    aggregator = swarm.sealers[0].aggregator
+    aggregator = get_aggregator(swarm.aggregators[0])
     assert aggregator is not None
     num_made = 0
     for guest in swarm.guests:
-        outbox = guest.node.ledger.outbox
+        outbox = get_guest(guest.node).outbox
         if outbox.newest is not None:
             is_on_its_way = outbox.unsent is not None or guest.node.id in aggregator.queue.waiting
             num_made += outbox.newest.body.seq - is_on_its_way
@@ -146,13 +148,13 @@ async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24
         await swarm.add_guests(num_guests)
         await asyncio.sleep(WARM_UP_ROUNDS * ROUND_S)
         guests = [guest.node for guest in swarm.guests]
-        before = read_traffic(swarm, swarm.sealers + guests)
+        before = read_traffic(swarm, swarm.aggregators + guests)
         swarm.network.pair_bytes.clear()
 
         used_share = await measure_rounds(swarm, num_guests, num_rounds)
         note = f"of one update per guest and round, for {num_guests} guests and {num_rounds} rounds"
         report.record("steady.used", used_share, "share", note=note)
-        sizes = [node.ledger.outbox.newest.body.delta_bytes for node in guests if node.ledger.outbox.newest]
+        sizes = [get_guest(node).outbox.newest.body.delta_bytes for node in guests if get_guest(node).outbox.newest]
         sent_share = statistics.mean(sizes) / Selection().count_bytes(len(swarm.theta0))
         report.record("steady.signs", sent_share, "share", note="sent in the last updates")
         report.record(
@@ -161,7 +163,7 @@ async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24
         report.record("steady.worst_lag", swarm.worst_lag_s, "s", note="of all aggregates and guests")
 
         to_daily_gb = DAY_S / (num_rounds * ROUND_S) / 1e9
-        pairs = list(zip(before, read_traffic(swarm, swarm.sealers + guests), strict=True))
+        pairs = list(zip(before, read_traffic(swarm, swarm.aggregators + guests), strict=True))
         downloads = [(end.download - start.download) * to_daily_gb for start, end in pairs]
         uploads = [(end.upload - start.upload) * to_daily_gb for start, end in pairs]
         for direction, (sealer_gb, *guests_gb) in (("download", downloads), ("upload", uploads)):
@@ -189,15 +191,14 @@ async def ask_for_slot(swarm: PublicSwarm) -> None:
     while True:
         await asyncio.sleep(swarm.rng.uniform(0, ROUND_S / 2))
         with contextlib.suppress(PeerUnreachable):
-            await call_peer(transport, swarm.sealers[0].transport.address, Submission(), Receipt)
+            await send_submission(transport, swarm.aggregators[0].transport.address, Submission())
 
 
 async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8) -> None:
     """All guests arrive at once with nothing. When those with a slot have settled in, a flood of keys follows."""
     async with PublicSwarm(ONE_PC, gossip=GOSSIP) as swarm:
-        sealer = swarm.sealers[0]
-        assert sealer.aggregator is not None
-        slots = sealer.aggregator.queue.slots
+        sealer = swarm.aggregators[0]
+        slots = get_aggregator(sealer).queue.slots
         swarm.spawn(train_as_member(swarm))
         for _ in range(num_guests):
             swarm.spawn(swarm.follow_link())
@@ -227,7 +228,7 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8)
         waiting_mbit = 8 * received_bytes / ((ARRIVAL_ROUNDS + num_rounds) * ROUND_S) / 1e6
         report.record("crowd.waiting_traffic", waiting_mbit, "Mbit/s", note="to all guests without a slot together")
         num_trained = sum(
-            bool(guest.node.ledger.outbox.newest) for guest in swarm.guests if guest.node.id not in holders
+            bool(get_guest(guest.node).outbox.newest) for guest in swarm.guests if guest.node.id not in holders
         )
         report.at_most("crowd.trained_without_slot", num_trained, "guests", target=0, note="have made an update")
 
@@ -243,7 +244,7 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8)
 
 async def play_slow_line(report: Report, num_guests: int = 50, num_rounds: int = 24) -> None:
     """The sealer assumes the default link, but has a twentieth of its upload. It does not train."""
-    async with PublicSwarm(replace(ONE_PC, sealer_link=SLOW_LINK), gossip=GOSSIP) as swarm:
+    async with PublicSwarm(replace(ONE_PC, aggregator_link=SLOW_LINK), gossip=GOSSIP) as swarm:
         await swarm.add_guests(num_guests)
         await asyncio.sleep(num_rounds * ROUND_S)
         pace = await measure_rounds(swarm, num_guests, num_rounds)

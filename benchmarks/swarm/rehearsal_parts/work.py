@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.swarm.rehearsal_parts.machines import Machine
-from spikemesh.public.screening.cohort import NEGLIGIBLE_WEIGHT
+from spikemesh.public.limits import NEGLIGIBLE_WEIGHT
 from spikemesh.run.merged_weights import read_records
 
 

@@ -13,6 +13,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -24,11 +25,13 @@ from spikemesh.diloco.rounds.participation import Activity, estimate_participati
 from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.public.guest.choice import AggregatorChoice
-from spikemesh.public.guest.rounds import DelayMeter
+from spikemesh.public.guest.rounds import DelayMeter, compress_round
+from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import Submitted
 from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.public.screening.screening import ClosedCohort, Screening
-from spikemesh.swarm.codec import WEIGHT_ONE, Rejection, open_delta, read_signs
+from spikemesh.public.signs import read_signs
+from spikemesh.swarm.codec import WEIGHT_ONE, open_delta
 from spikemesh.swarm.crdt import Update
 from spikemesh.utils.files.scratch import Blob
 
@@ -154,7 +157,7 @@ class Sealer(_Node):
         closed = self.screening.close_cohort(
             cohort,
             self.theta,
-            num_sealers=num_sealers,
+            num_aggregators=num_sealers,
             now_s=ROUND_S * time / self.round_steps,
             progress=self.num_tokens / budget_tokens,
             max_tokens=max_tokens,
@@ -245,8 +248,9 @@ class Volunteer(_Node):
         self._num_updates += 1
         self.delay = self._delay_meter.end_round()
         learner = self.worker.learner
-        ended = learner.end_round(participation, max_guest_bytes=math.inf if is_guest else None)
-        return learner.compute_update(ended), participation.num_workers
+        ended = learner.end_round(participation)
+        compress = partial(compress_round, learner) if is_guest else learner.compress_largest
+        return learner.compute_update(ended, compress), participation.num_workers
 
     def react(self, outcome: Outcome, sealers: Sequence[Sealer]) -> None:
         """Change sealers or pause, as a real guest does whose updates are not used."""
@@ -258,7 +262,7 @@ class Volunteer(_Node):
             for key in sorted(by_key.keys() - {sealer.key}):  # The benchmark has chosen the first sealer.
                 self._choice.leave(key)
         rejection = outcome.fate if isinstance(outcome.fate, Rejection) else None
-        if pause_rounds := self._choice.add_outcome(sealer.key, rejection, num_sealers=len(sealers)):
+        if pause_rounds := self._choice.add_outcome(sealer.key, rejection, num_aggregators=len(sealers)):
             self.time += pause_rounds * sealer.round_steps
             sealer.outcomes.append(outcome._replace(num_tokens=pause_rounds * outcome.num_tokens, fate="paused"))
         self.sealer = by_key[self._choice.rank(by_key)[0]]

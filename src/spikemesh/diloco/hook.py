@@ -3,10 +3,10 @@
 The loop calls the hook after each optimizer step. Usually there is nothing to do. Otherwise the hook starts a *job*,
 which publishes a round, waits until training may continue, or *rebases*: it adds the other workers' newest updates to
 the weights in training. Only one job exists at a time. The `Learner` works on the weights, and the `Worker` is the
-node's side, whose `rounds` counts rounds and publishes them.
+node's side, whose `rounds` counts the rounds.
 
-A member's round has a number of steps. A guest's ends when its sealer wants the update, and a guest that has reached
-the limit on an update's tokens waits for that. It also waits while no sealer takes or uses its work.
+The hook has no rules about rounds. `rounds.state` says whether to train at all, and `rounds.policy` says when a round
+is over, and compresses and publishes its update.
 
 The loop decides where jobs run. On a CPU, the built-in trainer runs them in its own thread, and so waits for them. On a
 GPU, and with `attach`, they run in the background on a copy of the weights. Decisions 050 and 062 have the reasons.
@@ -19,15 +19,17 @@ import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from enum import Enum, auto
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from spikemesh.diloco.round_length import MAX_LAG
+from spikemesh.diloco.rounds.manager import State
 from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.errors import UpdateWithheld
 
 if TYPE_CHECKING:
     from spikemesh.diloco.learner import EndedRound, Learner
     from spikemesh.diloco.outer.result import StepReport
+    from spikemesh.diloco.policy import Wait
     from spikemesh.diloco.rounds.worker import Worker
 
 
@@ -61,15 +63,13 @@ class _RebaseTimer:
         self._is_running = False
         self._num_steps = 0  # How many steps the loop has taken during the last rebase.
 
-    def may_start(self, *, is_guest: bool) -> bool:
+    def may_start(self, num_steps_left: float) -> bool:
         learner = self._learner
         if learner.step == self._start_step:  # With more than one rebase per step, a busy swarm could starve the loop.
             return False
-        if is_guest:  # Its sealer's schedule leaves room for a late rebase.
-            return True
         # A round cannot end during a rebase, so the loop would wait for a late one. Publishing rebases anyway.
         num_reserved = min(2 * self._num_steps, learner.round_length.max_lag_steps)
-        return learner.round_length.num_steps - learner.round_steps >= num_reserved
+        return num_steps_left >= num_reserved
 
     def start(self) -> None:
         self._start_step = self._learner.step
@@ -122,6 +122,7 @@ class StepHook:
         self._on_round_end: Callable[[], None] = lambda: None
         self._rebase_timer = _RebaseTimer(learner)
         self._waited_s = 0.0  # For how long `_start_round` has last waited.
+        self._step_start_s = worker.clock.monotonic_s()
         self._has_started = False
         self._estimate = ProgressEstimate(self._rounds.round_tokens or 1)  # A run without a budget never reads it.
         self._tokens_after_round = 0  # The run's tokens, once the round that is being published counts.
@@ -150,24 +151,22 @@ class StepHook:
 
     @property
     def is_too_far_ahead(self) -> bool:
-        """Whether the round is complete, or is well under way while the previous one is still being published."""
-        learner = self._learner
-        if self._rounds.is_guest:
-            is_late = self._rounds.guest.elapsed_share >= MAX_LAG if self.is_publishing else self._is_round_over
-            return is_late or self._must_guest_wait()
+        """Whether the loop must wait, because of its policy, a complete round or one that is still being published."""
+        policy = self._rounds.policy
+        if policy.find_wait(self._learner) is not None:
+            return True
         if self.is_publishing:
-            return learner.round_steps >= learner.round_length.max_lag_steps
-        return learner.is_round_over
+            return policy.is_publishing_overdue(self._learner)
+        return self._count_steps_left() == 0
 
-    @property
-    def _is_round_over(self) -> bool:
-        if self._rounds.is_guest:
-            return self._learner.round_steps > 0 and self._rounds.guest.is_due
-        return self._learner.is_round_over
+    def _count_steps_left(self) -> float:
+        return self._rounds.policy.count_steps_left(self._learner)
 
-    def _must_guest_wait(self) -> bool:
-        learner = self._learner
-        return self._rounds.is_guest and self._rounds.guest.must_wait(learner.round_steps, learner.round_tokens)
+    def _find_wait(self) -> Wait | None:
+        """Return why the policy holds the loop back in the middle of a round, or None if it does not."""
+        if self._count_steps_left() == 0:
+            return None
+        return self._rounds.policy.find_wait(self._learner)
 
     # --- In the loop's thread
 
@@ -178,8 +177,8 @@ class StepHook:
             on_round_end: Called in the loop's thread whenever a round ends, before its update is published.
         """
         self._on_round_end = on_round_end
-        if not self._rounds.is_started:
-            theta = self._rounds.start()
+        theta = self._rounds.start()
+        if theta is not None:
             self._learner.outer.rebase(theta)
             is_restored = self._rounds.restore_state(self._learner.load_state)
             if not is_restored:
@@ -197,19 +196,24 @@ class StepHook:
         requests = self._learner.loss_requests
         requests.answer()
         while self.job is not None:
-            may_step = self._has_started and not self._rounds.is_interrupted and self._has_budget_left
+            state = self._rounds.state
+            may_step = self._has_started and state is State.TRAINING and self._has_budget_left
             if may_step and not self.is_too_far_ahead:
                 break
             assert isinstance(self.job, Future)
-            if self._rounds.get_pause_reason():
+            if state in (State.BLOCKED, State.PAUSED):
                 self._on_pause()
             requests.wait(self.job)
             requests.answer()
             self.sync()
         if not self.is_done:
             self._before_step()
-            self._rounds.guest.start_step()
+            self.start_step()
         return not self.is_done
+
+    def start_step(self) -> None:
+        """Note that a step begins. `wait_for_next_step` does this too."""
+        self._step_start_s = self._worker.clock.monotonic_s()
 
     def after_step(self, report: StepReport) -> None:
         """Count a step, and do what is due."""
@@ -218,8 +222,7 @@ class StepHook:
 
     def count_step(self, report: StepReport) -> None:
         self._learner.count_step(report.num_tokens)
-        self._rounds.guest.end_step()
-        self._rounds.delay_meter.count_step()
+        self._rounds.policy.note_step(self._worker.clock.monotonic_s() - self._step_start_s)
         self._estimate.count_step(report.num_tokens)
         self._worker.record_step(report)
 
@@ -231,39 +234,40 @@ class StepHook:
                 if not self.job.done():
                     return
                 self._finish_job(self.job.result())
-            elif self._is_round_over and rounds.may_publish:
+                continue
+
+            num_steps_left = self._count_steps_left()
+            if num_steps_left == 0 and rounds.may_publish():
                 self._end_round()
-            elif rounds.is_interrupted or rounds.is_finished:
+            elif rounds.state is not State.TRAINING:
                 self.job = self._start_job(self._start_round())
-            elif rounds.is_rebase_due and self._rebase_timer.may_start(is_guest=rounds.is_guest):
+            elif rounds.is_rebase_due and self._rebase_timer.may_start(num_steps_left):
                 self._rebase_timer.start()
                 self.job = self._start_job(self._rebase())
-            elif self._must_guest_wait():
-                self.job = self._start_job(self._wait_for_guest_round())
+            elif (wait := self._find_wait()) is not None:
+                self.job = self._start_job(self._wait_for_policy(wait))
             else:
                 return
 
     def _end_round(self) -> None:
-        guest = self._rounds.guest
-        guest.start_publishing()
+        rounds = self._rounds
+        rounds.policy.note_round_end()
         self._on_round_end()
         self._worker.end_round()
-        participation = self._rounds.measure_participation()
+        participation = rounds.participation.end_round()
+        ended = self._learner.end_round(participation)
         self._estimate.num_workers = participation.num_workers
-        is_guest = self._rounds.is_guest
-        ended = self._learner.end_round(participation, max_guest_bytes=guest.max_bytes if is_guest else None)
-        self._estimate.round_tokens = self._rounds.round_tokens or 1
+        self._estimate.round_tokens = rounds.round_tokens or 1
         self._estimate.worker_tokens = ended.num_tokens
-        guest_delay = self._rounds.delay_meter.end_round() if is_guest else None
         self.is_publishing = True
-        self._tokens_after_round = self._rounds.newest_records.num_tokens + ended.num_tokens
-        self.job = self._start_job(self._publish(ended, guest_delay))
+        self._tokens_after_round = rounds.newest_records.num_tokens + ended.num_tokens
+        self.job = self._start_job(self._publish(ended))
 
     def _finish_job(self, outcome: Outcome) -> None:
         # After any other outcome, the outer optimizer may lack the last update, which the model must keep.
         if outcome is Outcome.CONTINUE:
             self._learner.update_model()
-            self._rounds.note_weights_in_model()
+            self._rounds.policy.note_weights(self._rounds.records)
             self.is_publishing = False
         elif outcome is Outcome.SAVE_AND_STOP and self._learner.saves_state:
             self._rounds.save_progress(self._learner.state())
@@ -280,22 +284,23 @@ class StepHook:
         wait_start_s = time.perf_counter()
         await self._worker.call(rounds.wait_until_ready())
         self._waited_s = time.perf_counter() - wait_start_s
-        if rounds.is_stopping:
+        state = rounds.state
+        if state is State.STOPPING:
             return Outcome.SAVE_AND_STOP
-        if not rounds.is_finished:
+        if state is not State.FINISHED:
             self._take_merged_weights()
-        if rounds.is_finished:  # The budget may be spent even after a rollback.
+            state = rounds.state
+        if state is State.FINISHED:  # The budget may be spent even after a rollback.
             # The admin may raise the budget after this node has stopped, and the unfinished round then continues.
             return Outcome.SAVE_AND_STOP if self._learner.round_steps else Outcome.STOP
         if not self.is_publishing:  # After a start or a pause, no round has just counted the workers.
-            self._estimate.num_workers = rounds.count_workers()
+            self._estimate.num_workers = rounds.participation.count_workers()
         self._worker.start_round(self._learner.evaluate, self._learner.outer.merged)
         return Outcome.CONTINUE
 
-    async def _wait_for_guest_round(self) -> Outcome:
-        is_rejected = self._rounds.guest.is_rejected
-        await self._worker.call(self._rounds.wait_for_guest_round(self._must_guest_wait))
-        if is_rejected:  # The cause may lie in what the unused updates have left in the weights.
+    async def _wait_for_policy(self, wait: Wait) -> Outcome:
+        await self._worker.call(self._rounds.wait_for_policy(self._find_wait))
+        if wait.discards_changes:
             self._take_merged_weights(discard_changes=True)
         return Outcome.CONTINUE
 
@@ -303,24 +308,27 @@ class StepHook:
         self._take_merged_weights()
         return Outcome.CONTINUE
 
-    async def _publish(self, ended: EndedRound, guest_delay: float | None) -> Outcome:
+    async def _publish(self, ended: EndedRound) -> Outcome:
         """Compute a round's update and publish it, even if the node begins to stop. Then start the next round."""
         learner = self._learner
         rounds = self._rounds
+        policy = rounds.policy
+        compress = partial(policy.compress, learner, records=rounds.records)
         start_s = time.perf_counter()
         try:
             # The state is saved first, so that a crash never leaves a published update without its state.
-            result = learner.compute_update_and_save(ended, rounds.records, rounds.save_next_state)
+            result = learner.compute_update_and_save(ended, compress, rounds.save_next_state)
         except UpdateWithheld as error:  # The update is not finite, far too large or clearly harmful.
             await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
         else:
-            await self._worker.call(rounds.publish(result, guest_delay=guest_delay))
+            update = rounds.make_update(result)
+            await self._worker.call(policy.publish(update, result.delta))
+            rounds.count_update(update)
             del result
-        await self._worker.call(rounds.check_for_copy())  # Raises if a copy of this node publishes with its key.
 
         deleting = self._worker.call(rounds.delete_old_states())
-        if rounds.is_stopping and learner.round_steps == 0:  # There is nothing new to save.
+        if rounds.state is State.STOPPING and learner.round_steps == 0:  # There is nothing new to save.
             await deleting
             return Outcome.STOP
         # Deleting a large file can take a second, so the rebase does not wait for it.
@@ -332,9 +340,8 @@ class StepHook:
         """Rebase onto the latest merged weights. Drop local progress with `discard_changes`, or if it is spoiled."""
         if not (discard_changes or self._rounds.has_new_weights):
             return
-        old_records = self._rounds.records
-        theta = self._rounds.take_weights()
-        if discard_changes or self._rounds.is_spoiled_since(old_records):
-            self._learner.reset(theta)
+        merged = self._rounds.take_weights()
+        if discard_changes or merged.discards_changes:
+            self._learner.reset(merged.theta)
         else:
-            self._learner.outer.rebase(theta)
+            self._learner.outer.rebase(merged.theta)

@@ -94,10 +94,12 @@ class EndedRound:
     step: int
     num_tokens: int
     is_dense: bool
-    max_guest_bytes: float | None
-    """How large the update may be if the worker is a guest, and otherwise None."""
     inner_state: Tensors
     """The state of the model's inner optimizer at the end of the round."""
+
+
+Compress = Callable[[EndedRound], RoundResult]
+"""Moves the changes of a round out of the live weights, and returns them as an update."""
 
 
 class Learner:
@@ -205,12 +207,8 @@ class Learner:
         if self.mirror is not None:
             self.mirror.read_model()
 
-    def end_round(self, participation: Participation, *, max_guest_bytes: float | None = None) -> EndedRound:
-        """Start the next round, and return the one that has ended. Pass it to `compute_update`.
-
-        Args:
-            max_guest_bytes: For a guest, the size that its update may have. A member passes None.
-        """
+    def end_round(self, participation: Participation) -> EndedRound:
+        """Start the next round, and return the one that has ended. Pass it to `compute_update`."""
         self._read_model()
         summary = self.model.summarize_round(self.round_steps, participation.num_workers)
         # With a mirror, the inner optimizer takes further steps before its state is saved.
@@ -221,7 +219,6 @@ class Learner:
             step=self.step,
             num_tokens=self.round_tokens,
             is_dense=self.is_finishing,  # No round follows that could send the rest.
-            max_guest_bytes=max_guest_bytes,
             inner_state=inner_state,
         )
         self.round_steps = 0
@@ -253,27 +250,21 @@ class Learner:
 
     # --- In jobs
 
-    def compute_update(self, ended: EndedRound, records: RecordSet | None = None) -> RoundResult:
-        """Compress a round's changes.
+    def compute_update(self, ended: EndedRound, compress: Compress | None = None) -> RoundResult:
+        """Compress a round's changes, and check the result.
 
         Args:
             ended: The result of `end_round`.
-            records: The records that make up the merged weights. Only the drift correction needs them.
+            compress: The default is `compress_largest`.
 
         Raises:
             UpdateWithheld: If the update fails the self-check. Call `reset` afterward.
         """
-        result = self._compress(ended, records)
-        return self._check_and_record(result, ended)
+        compress = compress or self.compress_largest
+        return self._check_and_record(compress(ended), ended)
 
-    def _compress(self, ended: EndedRound, records: RecordSet | None) -> RoundResult:
-        if ended.max_guest_bytes is not None:
-            return self.outer.compute_guest_update(
-                ended.participation.num_workers,
-                max_bytes=ended.max_guest_bytes,
-                max_change=ended.summary.max_change,
-                num_tokens=ended.num_tokens,
-            )
+    def compress_largest(self, ended: EndedRound, records: RecordSet | None = None) -> RoundResult:
+        """Compress the largest changes of a round. Only the drift correction needs the merged weights' `records`."""
         if self.drift_correction is not None:
             assert records is not None
             self.drift_correction.correct_local_update(records)
@@ -287,7 +278,7 @@ class Learner:
         )
 
     def _check_and_record(self, result: RoundResult, ended: EndedRound) -> RoundResult:
-        if self.can_evaluate and ended.max_guest_bytes is None:  # A sealer checks the loss for its guests.
+        if self.can_evaluate and result.is_merged_directly:
             result = replace(result, loss_change=self.outer.check_loss(result, self.evaluate))
         if self.drift_correction is not None:
             result = self.drift_correction.record_update(result)
@@ -295,7 +286,7 @@ class Learner:
         return replace(result, step=ended.step)
 
     def compute_update_and_save(
-        self, ended: EndedRound, records: RecordSet, save: Callable[[Tensors], None]
+        self, ended: EndedRound, compress: Compress, save: Callable[[Tensors], None]
     ) -> RoundResult:
         """Like `compute_update`, but also save the state from which training continues if the update is published.
 
@@ -304,7 +295,7 @@ class Learner:
         """
         counters = {"learner.counters": np.array([ended.step, 0, 0], np.int64)}
         if self.mirror is None or not self.saves_state:
-            result = self.compute_update(ended, records)
+            result = self.compute_update(ended, compress)
             save({**ended.inner_state, **self.outer.state(), **counters} if self.saves_state else {})
             return result
 
@@ -316,7 +307,7 @@ class Learner:
         with ThreadPoolExecutor(1, thread_name_prefix="saving") as thread:
             try:
                 saving = thread.submit(save, state)
-                result = self._compress(ended, records)
+                result = compress(ended)
                 compressed.set_result(self.outer.state())
                 result = self._check_and_record(result, ended)
                 checked.set_result(counters)

@@ -1,7 +1,7 @@
-"""Build the `ScreeningModel` with which a sealer screens its guests' updates.
+"""Connect a language model to `spikemesh.public`. Only a node of a public run imports this module.
 
-Every node of a public run gets one, because the admin can make it a sealer at any time. It imports torch and opens its
-text only on first use, so that it costs other nodes nothing.
+Every such node gets a `ScreeningModel`, because the admin can make it an aggregator at any time. That imports torch and
+opens its text only on first use, so it costs other nodes nothing.
 
 Shape letters: S is the number of sequences in a sample, and L is their length.
 """
@@ -15,25 +15,70 @@ from dataclasses import replace
 from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING
 
-from spikemesh.errors import DataError, DataUnavailable, join_sentences, require_extras
+from spikemesh.errors import (
+    DataError,
+    DataUnavailable,
+    InvalidData,
+    MissingPackage,
+    ModelMismatch,
+    join_sentences,
+    require_extras,
+)
 from spikemesh.lm.dataset import DATASET_ERRORS, read_run_dataset
 from spikemesh.lm.evaluator import open_eval_text
 from spikemesh.lm.family import list_lr_multipliers
 from spikemesh.lm.presets import Preset, apply_settings, read_preset
 from spikemesh.lm.reference import check_reference
+from spikemesh.public.aggregator.disk import check_disk
+from spikemesh.public.extension import PublicExtension
+from spikemesh.public.guest.rounds import GuestRounds
 from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
+from spikemesh.swarm.node import Node
 
 if TYPE_CHECKING:
     from spikemesh.lm.tokenizer import Tokens
     from spikemesh.lm.train.screening import Screener
 
 
+def make_extension(node: Node, config: NodeConfig, *, is_serving: bool) -> PublicExtension:
+    """Return the extension of a node with the options `config`. It takes guests' updates only if it `is_serving`.
+
+    Raises:
+        SpikemeshError: If the node is an aggregator, but cannot screen updates. See `make_screening_model`.
+    """
+    from spikemesh.swarm.transport.relays import resolve_relays
+
+    if not is_serving:
+        return PublicExtension(node)
+    ledger = node.ledger
+    is_aggregator = node.context.is_sealer
+    try:
+        model = make_screening_model(ledger.genesis, config, is_aggregator, ledger.roster.settings)
+    except (InvalidData, ModelMismatch, MissingPackage):  # A node can follow a run whose model it cannot build.
+        if is_aggregator:
+            raise
+        return PublicExtension(node)
+
+    if is_aggregator and ledger.store.folder is not None:
+        warning = check_disk(ledger.store.folder, ledger.genesis, config=config)
+        if warning is not None:
+            node.events.emit(warning)
+    relays = resolve_relays(config.relay, config.bind)
+    return PublicExtension(node, model, config.choose_link(has_relays=bool(relays.urls)))
+
+
+def make_policy(node: Node) -> GuestRounds:
+    """Return the policy with which a node that has the extension trains whenever it is a guest."""
+    assert isinstance(node.extension, PublicExtension)
+    return GuestRounds(node.extension.guest)
+
+
 def build_screening_model(
     preset: Preset, draw_sequences: Callable[[int, int], Tokens], options: NodeConfig | None = None
 ) -> ScreeningModel:
-    """Return the functions with which a sealer screens updates. This needs neither a node nor a run.
+    """Return the functions with which an aggregator screens updates. This needs neither a node nor a run.
 
     Args:
         preset: The configs of the model, its training and its updates.
@@ -53,17 +98,18 @@ def build_screening_model(
 
 
 def make_screening_model(
-    genesis: Genesis, config: NodeConfig, is_sealer: bool, settings: Settings = UNCHANGED
+    genesis: Genesis, config: NodeConfig, is_aggregator: bool, settings: Settings = UNCHANGED
 ) -> ScreeningModel:
     """Return the `ScreeningModel` of a node with the options `config`.
 
     Args:
-        is_sealer: Whether to check now that screening can work, and not only when the first guest submits an update.
+        is_aggregator: Whether to check now that screening can work, and not only when the first guest submits an
+            update.
         settings: The run's settings at the node's start.
 
     Raises:
         InvalidData: If the run's model is not one that this version of spikemesh can build.
-        SpikemeshError: If a sealer lacks torch, the run's code, usable text, its device or enough memory.
+        SpikemeshError: If an aggregator lacks torch, the run's code, usable text, its device or enough memory.
     """
     preset = read_preset(genesis)
     check_once = cache(partial(check_reference, preset.family, genesis))
@@ -88,7 +134,7 @@ def make_screening_model(
             hint = join_sentences(error.hint, "Pass such text (--eval-data).")
             raise DataError(f"{problem}, but {error.problem}", hint=hint) from error
 
-    if is_sealer:
+    if is_aggregator:
         _make_screener(preset, draw_sequences, config)
         # Neither an outage nor a decision may end the node, which tries again for each cohort.
         tolerated: tuple[type[Exception], ...] = (DataUnavailable,)
@@ -103,7 +149,7 @@ def make_screening_model(
 
 def _make_screener(preset: Preset, draw_sequences: Callable[[int, int], Tokens], options: NodeConfig) -> Screener:
     """Choose the device and the size of a sample. This does not allocate the model yet."""
-    require_extras("train", what="screening guests' updates, which a sealer of a public run does,")
+    require_extras("train", what="screening guests' updates, which an aggregator of a public run does,")
     import torch
 
     from spikemesh.lm.train.device import plan_screening

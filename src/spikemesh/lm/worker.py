@@ -223,6 +223,12 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     if session.last_dataset is not None and session.last_dataset.name == dataset.name:
         statistics = msgspec.structs.replace(session.last_dataset, num_bytes=dataset.num_bytes)
 
+    policy = None
+    if session.node.ledger.genesis.is_public:
+        from spikemesh.lm.public import make_policy  # A private run does without `spikemesh.public`.
+
+        policy = make_policy(session.node)
+
     return Worker(
         node=session.node,
         loop=partial(
@@ -240,6 +246,7 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
         get_reader_status=follower.get_status,
         close=follower.close,
         get_pause_reason=pauses.get_reason,
+        policy=policy,
         loss_unit=session.model.loss_unit,
         check_metrics=trainer.step.model.family.check_metrics,
         check_loss=lambda detector: asyncio.wrap_future(thread.submit(detector.check, trainer.learner.measure_loss)),

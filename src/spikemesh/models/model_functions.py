@@ -6,6 +6,8 @@ text, and for the spiking model a *raster* that shows which neurons fired at eac
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
@@ -13,7 +15,6 @@ from msgspec.structs import replace
 from spikemesh.errors import MissingPackage, ModelMismatch
 from spikemesh.lm.evaluator import check_eval_data, make_evaluator
 from spikemesh.lm.presets import read_preset
-from spikemesh.lm.public import make_screening_model
 from spikemesh.lm.reference import check_reference
 from spikemesh.lm.registry import has_family
 from spikemesh.lm.sampling import ModuleSampler
@@ -26,8 +27,12 @@ from spikemesh.run.costs.usage import Costs
 from spikemesh.run.model_functions import DatasetRequest, ModelFunctions
 from spikemesh.run.monitor.model_sample import LayerActivity, ModelSample
 from spikemesh.swarm.crdt import Genesis, Roster
+from spikemesh.swarm.extension import Extension
 from spikemesh.utils.system.cards import select_card
 from spikemesh.utils.units import BITS_PER_BYTE
+
+if TYPE_CHECKING:
+    from spikemesh.swarm.node import Node
 
 NUM_BYTES = 240
 TEMPERATURE = 0.6
@@ -82,6 +87,14 @@ def _generate(genesis: Genesis, theta: npt.NDArray[np.float32], *, seed: int) ->
     return trace.text, layers
 
 
+def _make_extension(node: Node, config: NodeConfig, is_serving: bool) -> Extension:
+    if not node.ledger.genesis.is_public:
+        return Extension()
+    from spikemesh.lm.public import make_extension  # A private run does without `spikemesh.public`.
+
+    return make_extension(node, config, is_serving=is_serving)
+
+
 # The next two modules are slow to import, and only a few of the admin's commands need them.
 
 
@@ -104,7 +117,7 @@ LANGUAGE_MODEL = ModelFunctions(
     check_eval_data=check_eval_data,
     make_evaluator=make_evaluator,
     make_scorer=make_scorer,
-    make_screening_model=make_screening_model,
+    make_extension=_make_extension,
     describe_new_dataset=_describe_new_dataset,
     estimate_typical_costs=_estimate_typical_costs,
     sample=sample_model,

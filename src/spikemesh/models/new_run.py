@@ -34,7 +34,7 @@ from spikemesh.lm.dataset_setup import (
     make_run_dataset,
 )
 from spikemesh.lm.evaluator import make_eval_options
-from spikemesh.lm.plan.planner import estimate_bytes_per_token
+from spikemesh.lm.plan.rules_of_thumb import estimate_bytes_per_token
 from spikemesh.lm.presets import DEFAULT_PRESET, PRESET_NAMES, Preset, load_preset
 from spikemesh.lm.registry import DEFAULT_FAMILY, load_chosen_family, remember_family_file
 from spikemesh.models.earlier_run import EarlierRun

@@ -1,180 +1,121 @@
-"""The statistics of a guest and of a sealer in a public run, and the notices that follow from them.
-
-A sealer sends a guest only a code for why an update was not used. This module puts it into words, so a guest never
-shows text from another node.
-"""
+"""Collect the statistics of a guest and of an aggregator, and the notices that follow from them."""
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterator
-from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
-from spikemesh.errors import advise_upgrade
 from spikemesh.notices import Code, Notice
+from spikemesh.public.aggregator.aggregator import Aggregator
+from spikemesh.public.guest.guest import Guest
+from spikemesh.public.guest.state import Delivering, Training, Waiting
+from spikemesh.public.protocol import Rejection
+from spikemesh.public.reasons import REASONS
+from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, ScreenedGuest
+from spikemesh.swarm.crdt import derive_aggregate_key
+from spikemesh.swarm.node import Node
 from spikemesh.utils.units import format_count
+
+MAX_LISTED = 16
+"""The maximum number of screened guests that are listed individually."""
 
 MIN_UNUSED_IN_A_ROW = 3
 """A guest is told once this many of its updates in a row were not used. Fewer can happen to any honest guest."""
 
-MIN_USED_SHARE = 0.8
-MIN_RECENT_UNUSED = 6
-"""A sealer warns if it has used less than this share of its recent updates, and at least this many were not used."""
+
+def describe_guest(guest: Guest) -> GuestStatistics:
+    """Return what has become of a guest's updates."""
+    node = guest.node
+    records = node.ledger.records
+    credit = records.count_credit(node.id)
+    entry = records.guests.get(node.id)
+    sent = guest.sent
+    has_run_resumed = sent.last_reason == Rejection.FINISHED and not records.is_budget_spent
+
+    # `sent` forgets its updates when the node stops, so the totals come from the sequence numbers.
+    outbox = guest.outbox
+    aggregated_seq = records.find_max_seq(node.id)
+    last_seq = aggregated_seq
+    pending = set(sent.list_pending())
+    if outbox.newest is not None and outbox.newest.body.signer == node.id:
+        last_seq = max(aggregated_seq, outbox.newest.body.seq)
+        if outbox.unsent is not None:
+            pending.add(last_seq)
+    num_pending = sum(seq > aggregated_seq for seq in pending)
+    num_unused = records.count_unused(node.id) + last_seq - aggregated_seq - num_pending
+    statistics = GuestStatistics(
+        num_credited_updates=credit.num_updates,
+        num_credited_tokens=credit.num_tokens,
+        is_established=entry is not None and entry.is_established,
+        num_submitted=last_seq,
+        num_pending=num_pending,
+        credit_in_s=_estimate_credit_in_s(guest, has_pending=num_pending > 0),
+        num_unused=max(num_unused, sent.num_unused),  # Only `sent` knows those that were scaled down to almost nothing.
+        num_unused_in_a_row=sent.num_unused_in_a_row,
+        last_reason="" if has_run_resumed else str(sent.last_reason or ""),
+    )
+    return replace(statistics, notices=tuple(iter_guest_problems(statistics)))
 
 
-class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """What has become of this guest's updates, over the whole run."""
-
-    num_credited_updates: int = 0
-    """The number of this guest's updates in the run's aggregates."""
-    num_credited_tokens: int = 0
-    is_established: bool = False
-    """Whether the newest aggregate that lists this guest says that it is free of the limits on new keys."""
-    num_submitted: int = 0
-    num_pending: int = 0
-    """The number of updates that are on their way to a sealer, or wait for its next aggregate."""
-    credit_in_s: float | None = None
-    """The time within which the next credit is expected. None if the guest has no round, or waits for a sealer."""
-    num_unused: int = 0
-    num_unused_in_a_row: int = 0
-    last_reason: str = ""
-    """Why the last unused update was not used, as a key of `REASONS`. "finished" is cleared if the run resumes."""
+def _estimate_credit_in_s(guest: Guest, *, has_pending: bool) -> float | None:
+    """Bound the time until a guest's next credit. Each update's aggregate comes before the next update is due."""
+    round_s = guest.round_s
+    match guest.state:
+        case Waiting():
+            return None
+        case Training(due_s):
+            remaining_s = max(0.0, due_s - guest.node.clock.boottime_s())
+            return remaining_s if has_pending else remaining_s + round_s
+        case Delivering() if not has_pending:
+            return 2 * round_s  # An aggregate has overtaken the receipt, so the next round has only just begun.
+        case _:
+            return round_s if has_pending else None
 
 
-class ScreenedGuest(msgspec.Struct, frozen=True, kw_only=True):
-    """A guest whose updates this sealer has rejected since it started. Its name is untrusted text."""
-
-    id: str
-    name: str
-    reputation: float
-    num_rejected: int
-    reason: str
-    """Why the last of them was rejected. It is a key of `REASONS`."""
-    is_current: bool = True
-    """Whether that was the guest's latest update."""
-
-
-class AggregatorStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """How this sealer aggregates its guests' updates."""
-
-    num_guests: int = 0
-    """The number of guests whose reputation this sealer knows, including those of other sealers."""
-    num_established: int = 0
-    link: str = ""
-    """The speeds that this sealer assumes for its connection, as DOWN/UP in Mbit/s."""
-    num_slots: int = 0
-    """The number of guests that this connection carries."""
-    num_taken_slots: int = 0
-    num_waiting: int = 0
-    """The numbers of guests that have a slot, and that have asked for one in vain during the last round."""
-    num_queued: int = 0
-    """The number of updates that are being downloaded, or wait for the next aggregate."""
-    num_aggregates: int = 0
-    """The number of this sealer's aggregates in the model."""
-    round_s: float = 0.0
-    """The length of this sealer's rounds."""
-    round_left_s: float = 0.0
-    num_recent: int = 0
-    """The number of updates that this sealer has judged in its last 16 rounds."""
-    num_recent_used: int = 0
-    is_recent_established: bool = False
-    """Whether those numbers cover only established guests. They do if any were active."""
-    main_reason: str = ""
-    """The most frequent reason why those updates were not used. It is empty, or a key of `REASONS`."""
-    screened: tuple[ScreenedGuest, ...] = ()
-    """Some guests whose updates were rejected. The current cases come first, and then the most frequent ones."""
-    outage: str | None = None
-    """Why this sealer cannot screen updates now, or None if it can."""
-
-    @property
-    def used_share(self) -> float | None:
-        """The share of the recent updates that were used, or None if there were none."""
-        return self.num_recent_used / self.num_recent if self.num_recent else None
-
-    def describe_use(self) -> str:
-        guests = "established guests" if self.is_recent_established else "new guests"
-        text = f"{self.used_share or 0:.0%} of {format_count(self.num_recent, 'recent update')} from {guests}"
-        return f"{text} (main cause: {self.main_reason})" if self.main_reason else text
-
-
-class Reason(NamedTuple):
-    """Why an update was not used or taken, as a clause that follows "because", and what the guest can do."""
-
-    cause: str
-    hint: str
-
-
-REASONS = {
-    "banned": Reason("the admin has banned this node", "Ask the run's admin why."),
-    "rolled back": Reason(
-        "the model that it was trained on has been discarded",
-        "Training continues on the current model. If this continues, check that this node reaches its peers.",
-    ),
-    "finished": Reason("the run's budget is spent", "Stop the node, unless the admin is going to raise the budget."),
-    "invalid": Reason("it breaks the run's rules", f"Do not change the run's settings. {advise_upgrade()}"),
-    "copy": Reason(
-        "it repeats an update that the run already has",
-        "If this continues, check that no other node trains on the same text with the same seed.",
-    ),
-    "low reputation": Reason(
-        "this node's recent updates do not lower the loss on the sealer's data",
-        "If the run's validation loss has stopped falling, nothing is wrong with this node. Otherwise, train on the "
-        "run's own dataset, and run `spikemesh doctor`. A few good updates restore this node's reputation.",
-    ),
-    "new key limit": Reason(
-        "this node is new, and new guests together get only a small share of each aggregate",
-        "Keep the node running. Its updates still earn reputation, and they all count once it is established.",
-    ),
-    "scaled down": Reason(
-        "the sealer scaled it to less than a quarter. It is far larger than those of other guests, resembles them, or "
-        "scores lower",
-        "A card that is many times faster than the others is better used as a member, so ask the run's admin for an "
-        "invite. Otherwise, train on the run's own dataset, and run `spikemesh doctor`.",
-    ),
-    "harmful": Reason(
-        "the aggregate raised the loss with it, and not without it",
-        "This node counts as new again. Train on the run's own dataset and settings, and run `spikemesh doctor`.",
-    ),
-    "withheld": Reason(
-        "the sealer withheld the whole aggregate. Usually the admin has just banned another node or removed updates. "
-        "More rarely, the aggregate failed the sealer's checks",
-        "If this continues, tell the run's admin. The sealer's log has the cause.",
-    ),
-    "lost": Reason(
-        "a sealer has taken it, but no aggregate with it has arrived",
-        "The sealer may have stopped. If this continues, check your network, and tell the run's admin.",
-    ),
-}
-"""The words for each `Rejection`."""
-
-OBSTACLES = {
-    "unreachable": Reason(
-        "no sealer answers",
-        "Check your network, and ask the run's admin whether a sealer is running, and what its status says. A bucket "
-        "does not carry a guest's updates.",
-    ),
-    "full": Reason("no sealer has a slot for another guest", "Keep the node running. It applies again in each round."),
-    "behind": Reason(
-        "this node is still downloading the newest aggregates",
-        "If this repeats, your connection or the sealer's is too slow. The run's admin can make the rounds longer.",
-    ),
-    "undelivered": Reason(
-        "no sealer has finished downloading this guest's last update",
-        "The sealers may be busy, or your upload may be too slow. If you have limited it, raise the limit "
-        "(--max-mbit).",
-    ),
-    "unused": Reason("no sealer uses this guest's updates", "It then trains a few rounds, to see whether they count."),
-}
-"""The words for each `Obstacle`."""
-
-
-def describe_guest_pause(obstacle: str) -> Notice:
-    """Return why a guest is paused."""
-    reason = OBSTACLES[obstacle]
-    hint = f"Training resumes by itself. {reason.hint}"
-    text = f"training is paused because {reason.cause}"
-    return Notice.warning(Code.PAUSED_FOR_AGGREGATOR, text, hint=hint, obstacle=obstacle)
+def describe_aggregator(aggregator: Aggregator, node: Node) -> AggregatorStatistics:
+    """Return how the aggregator of `node` serves its guests."""
+    guests = aggregator.guests
+    newest_first = reversed(aggregator.queue.log.screened.items())
+    screened = []
+    worst = heapq.nlargest(MAX_LISTED, newest_first, key=lambda item: (item[1].is_current, item[1].num_updates))
+    for key, found in worst:
+        screened.append(
+            ScreenedGuest(
+                id=key.hex(),
+                name=found.name,
+                reputation=guests[key].reputation if key in guests else 0.0,
+                num_rejected=found.num_updates,
+                reason=str(found.reason),
+                is_current=found.is_current,
+            )
+        )
+    records = node.ledger.records
+    aggregate_key = derive_aggregate_key(node.id)
+    num_sealed = sum(tally.num_updates for tally in records.list_tallies(aggregate_key))
+    num_unsealed = sum(record.body.worker == aggregate_key for record in records.unsealed.values())
+    log = aggregator.queue.log
+    reasons = (str(reason) for reason, _ in log.recent.most_common() if reason is not None)
+    statistics = AggregatorStatistics(
+        num_guests=len(guests),
+        num_established=sum(entry.is_established for key, entry in guests.items() if key not in records.roster.banned),
+        link=str(aggregator.queue.slots.link),
+        num_slots=aggregator.queue.slots.capacity,
+        num_taken_slots=len(aggregator.queue.slots.holders),
+        num_waiting=aggregator.queue.slots.num_waiting,
+        num_queued=aggregator.queue.num_updates,
+        num_aggregates=num_sealed + num_unsealed,
+        round_s=aggregator.schedule.round_s,
+        round_left_s=aggregator.schedule.remaining_s,
+        num_recent=log.recent.total(),
+        num_recent_used=log.recent[None],
+        is_recent_established=log.is_recent_established,
+        main_reason=next(reasons, ""),
+        screened=tuple(screened),
+        outage=aggregator.outage,
+    )
+    return replace(statistics, notices=tuple(iter_aggregator_problems(statistics)))
 
 
 def iter_guest_problems(guest: GuestStatistics) -> Iterator[Notice]:
@@ -193,18 +134,12 @@ def iter_guest_problems(guest: GuestStatistics) -> Iterator[Notice]:
         )
 
 
-def is_much_unused(aggregator: AggregatorStatistics) -> bool:
-    """Return whether a sealer has left more of the recent updates unused than chance explains."""
-    num_unused = aggregator.num_recent - aggregator.num_recent_used
-    return num_unused >= MIN_RECENT_UNUSED and aggregator.num_recent_used < MIN_USED_SHARE * aggregator.num_recent
-
-
 def iter_aggregator_problems(aggregator: AggregatorStatistics) -> Iterator[Notice]:
-    """Yield a notice if this sealer cannot serve its guests, or leaves much of their work unused."""
+    """Yield a notice if this aggregator cannot serve its guests, or leaves much of their work unused."""
     if aggregator.outage is not None:
         yield Notice.warning(
             Code.AGGREGATION_PAUSED,
-            "this sealer cannot screen its guests' updates, so they go to the other sealers, if there are any",
+            "this aggregator cannot screen its guests' updates, so they go to the other aggregators, if there are any",
             hint=f"It tries again every minute. The error was: {aggregator.outage}",
         )
     if aggregator.num_waiting and aggregator.num_taken_slots >= aggregator.num_slots:
@@ -212,14 +147,14 @@ def iter_aggregator_problems(aggregator: AggregatorStatistics) -> Iterator[Notic
             Code.GUESTS_WAITING,
             f"guests are waiting, because a connection of {aggregator.link} Mbit/s carries only {aggregator.num_slots}",
             hint="If yours is faster, start this node with --link DOWN/UP, and check --max-mbit. Longer rounds or "
-            "another sealer also add slots. With the run's options, `spikemesh plan --public` says how many.",
+            "another aggregator also add slots. With the run's options, `spikemesh plan --public` says how many.",
             num_slots=aggregator.num_slots,
         )
-    if is_much_unused(aggregator) and aggregator.main_reason != "new key limit":  # That limit ends by itself.
+    if aggregator.is_much_unused and aggregator.main_reason != "new key limit":  # That limit ends by itself.
         yield Notice.warning(
             Code.GUEST_WORK_UNUSED,
-            f"this sealer has used only {aggregator.describe_use()}",
-            hint="If other sealers use more, check this one's text (--eval-data), and run `spikemesh doctor`. "
+            f"this aggregator has used only {aggregator.describe_use()}",
+            hint="If other aggregators use more, check this one's text (--eval-data), and run `spikemesh doctor`. "
             "Otherwise check that the validation loss still falls, and see whom `spikemesh status FOLDER` lists "
             "as screened out.",
             share=aggregator.used_share,

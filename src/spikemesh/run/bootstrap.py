@@ -1,69 +1,46 @@
-"""Load or download the two things that a node needs before it can start: the genesis and the initial weights.
+"""Load or download what a node is built from: the run's genesis, and the admin's decisions.
 
-The *genesis* is the run's immutable definition. Its hash is the run's ID, and it contains the hash of the initial
-weights. Both downloads can therefore be verified, even if they come from an untrusted peer.
-
-`startup.open_node` calls both functions at every start. What the folder lacks is requested from the buckets (shared
-folders or object storage) first, and then from the peers that the ticket names.
+The run's ID is the hash of the genesis, and the genesis names the key that signs the decisions. Both can therefore be
+verified, even if they come from an untrusted peer. `startup.open_node` needs them at every start. What the folder lacks
+is requested from the buckets first, and then from the peers that the ticket names.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from spikemesh.errors import (
-    BlobMissing,
     InvalidData,
     OtherProtocol,
     PeerRefused,
     PeerUnreachable,
-    StoreCorrupt,
     TransportError,
     UnsupportedFormat,
     join_sentences,
 )
-from spikemesh.notices import Code, Notice
-from spikemesh.run.folder import Origin, RunFolder, advise_download, explain_foreign_records
-from spikemesh.swarm.clock import run_in_thread
+from spikemesh.run.folder import Origin, RunFolder, explain_foreign_records
 from spikemesh.swarm.codec import (
     DecisionsReply,
     GetDecisions,
-    Hello,
-    TensorFileLayout,
     Ticket,
-    Welcome,
-    check_tensors,
     compute_run_id,
     encode_ticket,
-    open_vectors,
-    sign_proof,
 )
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, decode_new_decisions, decode_stored_roster
 from spikemesh.swarm.crdt import Genesis, Roster
-from spikemesh.swarm.events import EventBus, describe_damaged_file
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.store_protocol import ROSTER_KEY
-from spikemesh.swarm.store import Store, get_blob_path
+from spikemesh.swarm.store import Store
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.bucket.layout import Folder, name_by_hash
-from spikemesh.swarm.sync.downloader import fetch_blob
-from spikemesh.swarm.sync.multipart import DiskPartCache, PartCache
-from spikemesh.swarm.sync.peers import to_peer_address, to_peer_info
-from spikemesh.swarm.sync.relaying import SourceSearch
+from spikemesh.swarm.sync.peers import to_peer_address
 from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S, REQUEST_TIMEOUT_S, call_peer, fetch_genesis
 from spikemesh.swarm.transport import PeerAddress, Transport
-from spikemesh.utils.coordinates import Vector, get_initial_shapes
-from spikemesh.utils.files.scratch import Blob
 from spikemesh.utils.system.proxy import advise_on_peers
-from spikemesh.utils.units import format_bytes, quote_path
-
-Tensors = Mapping[str, Vector]
 
 DECISIONS_TIMEOUT_S = REQUEST_TIMEOUT_S + MAX_ROSTER_BYTES / MIN_BYTES_PER_S
 
@@ -184,13 +161,6 @@ async def _fetch_decisions_from_bucket(bucket: BucketClient) -> Sequence[bytes]:
     return wires
 
 
-def _make_hello(transport: Transport, contact: Contact) -> Hello:
-    """Return the first message to a peer. With an invite, it proves membership, which earns more upload capacity."""
-    invite = contact.invite
-    proof = None if invite is None else sign_proof(contact.run_id, transport.address.id, invite.private_key)
-    return Hello(run_id=contact.run_id, address=to_peer_info(transport.address), proof=proof)
-
-
 async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, contact: Contact) -> Genesis:
     """Download the genesis without a `Hello`. This node may still refuse the run, but the peer would remember it."""
     try:
@@ -202,127 +172,6 @@ async def _fetch_genesis_from_peer(transport: Transport, peer: PeerAddress, cont
             join_sentences(error.problem, "That node may have stopped or changed its address."),
             hint=join_sentences(contact.unreachable_hint, advise_on_peers()),
         ) from error
-
-
-async def load_or_fetch_initial_weights(
-    store: Store,
-    transport: Transport,
-    buckets: Sequence[BucketClient],
-    genesis: Genesis,
-    contact: Contact | None,
-    events: EventBus,
-    retry: Callable[[Callable[[], Awaitable[Blob]]], Awaitable[Blob]] = lambda download: download(),
-) -> Tensors:
-    """Open the run's initial weights, first downloading them from a bucket or from peers if the store lacks them.
-
-    `retry` runs the download, and may repeat it.
-
-    Raises:
-        InvalidData: If the genesis contradicts itself: its size for the weights does not match its tensor shapes.
-        StoreCorrupt: If the weights are missing or damaged, and there is neither a bucket nor a peer to ask.
-        TransportError: If the download fails.
-    """
-    expected_bytes = TensorFileLayout.from_shapes(get_initial_shapes(genesis.tensors, genesis.buffers)).num_bytes
-    if genesis.init_bytes != expected_bytes:
-        raise InvalidData(
-            f"This run is invalid: it declares {genesis.init_bytes} bytes of initial weights, but its tensors need "
-            f"{expected_bytes}. Nothing was downloaded. Ask whoever gave you the ticket for a ticket to a valid run."
-        )
-    parts = DiskPartCache(store.pieces, run_in_thread, 2 * genesis.init_bytes)
-    path = get_blob_path(store.folder / "blobs", genesis.init_hash)
-    if not await run_in_thread(_is_intact, store, genesis.init_hash):
-        blob_ref = genesis.init_hash, genesis.init_bytes
-        sources = [partial(bucket.fetch_blob, *blob_ref) for bucket in buckets]
-        if contact is not None and contact.peers:
-            rng = random.Random()
-            sources.append(partial(fetch_weights_from_peers, transport, contact, genesis, parts, store.folder, rng))
-        if not sources:
-            raise StoreCorrupt(
-                f"The initial weights, {path}, are missing or damaged.", hint=advise_download(store.folder)
-            )
-        had_weights = RunFolder(store.folder).read_node_id() is not None
-        if had_weights:
-            effect = "It holds the initial weights, and will be downloaded if a peer or a bucket has it"
-            events.emit(describe_damaged_file(path, effect))
-        text = f"downloading the initial weights ({format_bytes(genesis.init_bytes)})"
-        events.emit(Notice.info(Code.DOWNLOADING_INITIAL_WEIGHTS, text, num_bytes=genesis.init_bytes))
-        try:
-            blob = await retry(partial(_try_in_order, *sources))
-        except PeerUnreachable as error:
-            raise _make_download_error(error, path, store.folder, had_weights=had_weights) from error
-        await run_in_thread(store.blobs.put_verified, genesis.init_hash, blob)
-    await parts.clear()
-
-    def read_range(offset: int, length: int) -> bytes:
-        try:
-            return store.blobs.read_range(genesis.init_hash, offset, length)
-        except BlobMissing as error:  # The running node has found them damaged, and has not replaced them yet.
-            hint = f"Download them again with `spikemesh join {quote_path(store.folder)}`."
-            raise StoreCorrupt(f"The initial weights, {path}, are missing or damaged.", hint=hint) from error
-
-    tensors = open_vectors(read_range, store.blobs.size(genesis.init_hash))
-    check_tensors(tensors, get_initial_shapes(genesis.tensors, genesis.buffers))
-    return tensors
-
-
-def _make_download_error(error: PeerUnreachable, path: Path, folder: Path, *, had_weights: bool) -> PeerUnreachable:
-    hint = (
-        "Try again while another node of the run is online, or use a fresh ticket from such a node with "
-        f"`spikemesh join TICKET --folder {quote_path(folder)}`."
-    )
-    if had_weights:
-        hint += f" You can also restore {path} from a backup."
-    problem = f"cannot download the initial weights: {error.problem}"
-    return PeerUnreachable(problem, hint=join_sentences(error.hint, hint))
-
-
-def _is_intact(store: Store, digest: bytes) -> bool:
-    with contextlib.suppress(BlobMissing, StoreCorrupt):
-        store.blobs.get(digest)
-        return True
-    return False
-
-
-async def fetch_weights_from_peers(
-    transport: Transport, contact: Contact, genesis: Genesis, parts: PartCache, folder: Path | None, rng: random.Random
-) -> Blob:
-    """Download the initial weights from the ticket's peer and the peers that it knows.
-
-    `parts` caches each downloaded part, so that an interrupted download can resume. In a public run, this waits for as
-    long as the ticket's peer is busy, because many guests may be joining at once.
-    """
-    hello = _make_hello(transport, contact)
-    peer = contact.peers[0]
-
-    async def greet(candidate: PeerAddress) -> tuple[PeerAddress, Welcome]:
-        return candidate, await call_peer(transport, candidate, hello, Welcome)
-
-    async def list_others() -> list[PeerAddress]:
-        nonlocal peer
-        with contextlib.suppress(PeerUnreachable, InvalidData):
-            peer, welcome = await _race(*(partial(greet, candidate) for candidate in contact.dialable_peers))
-            return [to_peer_address(other) for other in welcome.peers]
-        return []
-
-    def is_trusted(key: bytes) -> bool:
-        return key == peer.id
-
-    while True:
-        others = await list_others()
-        search = SourceSearch(genesis.init_bytes, list_others, is_trusted, rng) if genesis.is_public else None
-        try:
-            return await fetch_blob(
-                transport,
-                [peer, *others],
-                genesis.init_hash,
-                genesis.init_bytes,
-                parts,
-                folder=folder,
-                is_trusted=is_trusted,
-                search=search,
-            )
-        except PeerRefused:  # All sources have been busy.
-            continue
 
 
 async def _try_in_order(*sources: Callable[[], Awaitable[T]]) -> T:

@@ -245,7 +245,7 @@ async def _run_with_ticket(
             elif plan.training is None:  # The option is saved, so the user may have passed it long ago.
                 text = f"this node does not train, but it {duties} updates"
                 hint = "To train, start it with --train."
-                if session.node.role == "sealer" and session.node.aggregator is not None:
+                if session.node.context.is_sealer and session.node.ledger.genesis.is_public:
                     hint = "To train on this machine too, join like any guest in a second terminal."
                 session.node.events.emit(Notice.info(Code.TRAINING_DISABLED, text, hint=hint))
             needs_new_key = asyncio.Event()
@@ -265,7 +265,7 @@ async def _run_with_ticket(
                 training_delay_s = restart.training_delay_s
                 was_sealer = False
                 continue
-            await session.node.hand_over()
+            await session.node.extension.hand_over()
             await _upload_last_updates(session.node)
             if not needs_new_key.is_set():
                 session.report_stop()

@@ -5,20 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
 from spikemesh.notices import Notice
-from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.usage import Costs
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.model_sample import ModelSample
 from spikemesh.swarm.crdt import Genesis, Roster, Settings
+from spikemesh.swarm.extension import Extension
 from spikemesh.swarm.roles.scorer import Score
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit
+
+if TYPE_CHECKING:  # Reading a run must work without the packages for networking.
+    from spikemesh.swarm.node import Node
 
 Evaluator = Callable[[npt.NDArray[np.float32]], float]
 """Maps a flat parameter vector to its loss on a fixed sample."""
@@ -47,9 +50,8 @@ class ModelFunctions:
         select_card: Takes the node's option `device`, before any of the model's code runs.
         check_eval_data: Takes a dataset's path and text column, and raises `DataError` if it has no usable text.
         make_evaluator: Returns the evaluator with which the admin's commands measure updates on a node.
-        make_screening_model: Returns the functions with which a node with these options would screen the updates of
-            guests (workers without an invite). If the third argument says that it is a sealer already, this raises a
-            `SpikemeshError` unless they can work.
+        make_extension: Returns what a node with these options does besides replicating the run. The third argument is
+            False if the node runs for only one command.
         make_scorer: Returns the function with which the sealer in this folder measures the validation curve.
         describe_new_dataset: Checks a dataset for the admin's node. Returns the value of
             `Settings.dataset`, and what the admin should know.
@@ -63,7 +65,7 @@ class ModelFunctions:
     select_card: Callable[[str], None] = lambda _: None
     check_eval_data: Callable[[str | Path, str], None] | None = None
     make_evaluator: Callable[[Genesis, NodeConfig, Settings], Evaluator] | None = None
-    make_screening_model: Callable[[Genesis, NodeConfig, bool, Settings], ScreeningModel] | None = None
+    make_extension: Callable[[Node, NodeConfig, bool], Extension] = lambda *_: Extension()
     make_scorer: Callable[[Genesis, RunFolder], Score] | None = None
     describe_new_dataset: Callable[[Genesis, NodeConfig, DatasetRequest], tuple[bytes, list[Notice]]] | None = None
     estimate_typical_costs: Callable[[Roster], Costs] | None = None

@@ -3,9 +3,10 @@
 `open_node` does this for `join.run_node` and for the admin's commands, in this order:
 
 1. Lock the folder, repair damaged files, and load the node's key.
-2. Listen for peers, and open the buckets (shared folders or object storage).
-3. Load or download the *genesis*, which is the run's immutable definition, and the initial weights.
-4. Load the *ledger*, which is the node's copy of the run's updates, and build the `Node` and its monitors.
+2. Open the transport and the buckets.
+3. Load or download the genesis and the admin's decisions.
+4. Load the ledger, and build the `Node` with its extension.
+5. Have the node download the initial weights if it lacks them, and then start to answer requests.
 
 The caller then starts the node's tasks, and calls `connect_to_run`.
 """
@@ -22,15 +23,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from spikemesh.errors import InvalidData, MissingPackage, ModelMismatch, PeerUnreachable
+from spikemesh.errors import PeerUnreachable
 from spikemesh.notices import Code, Notice
-from spikemesh.public.guest.applicant import Applicant
-from spikemesh.public.screening.model import ScreeningModel
-from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_initial_weights, load_or_fetch_roster
+from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_roster
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.costs.capacity import check_aggregation
 from spikemesh.run.damage import restore_files, save_backups
 from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
+from spikemesh.run.initial_weights import InitialWeights, fetch_if_missing
 from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.event_log import log_event
@@ -51,9 +50,8 @@ from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
-from spikemesh.swarm.sync.service import DeferredHandler
-from spikemesh.swarm.transport import PeerAddress, RateLimiter
-from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, Vector
+from spikemesh.swarm.transport import PeerAddress, RateLimiter, assume_stranger
+from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.atomic import discard
 from spikemesh.utils.files.lock import find_unsafe_filesystem
 from spikemesh.utils.units import format_duration, quote_path
@@ -64,9 +62,6 @@ if TYPE_CHECKING:
 
 LONG_OFFLINE_S = 3600.0
 """At startup, the node logs how long it was offline, unless it was offline for at most this many seconds."""
-
-SMALL_MODEL_BYTES = 4_000_000
-"""A guest downloads such a model before it has a place, which would expire sooner than its trainer can start."""
 
 BUCKET_THREADS = 4
 """The size of each bucket's thread pool. Separate pools keep a hanging bucket from blocking the node's disk I/O."""
@@ -113,8 +108,8 @@ async def open_node(
         save_config: Saves `config` in the folder, once the node is listening and has accepted the run.
         cleanup: Deletes the newly created files if this call fails before the genesis has been downloaded.
         accept_run: Called in a thread before any weights are downloaded. It can refuse the run by raising.
-        is_serving: Whether a sealer aggregates its guests' updates and measures the validation curve. A node that runs
-            for one command does neither.
+        is_serving: Whether the node takes the updates of guests and measures the validation curve, if that is its role.
+            A node that runs for one command does neither.
         deadline_s: The value of `Clock.boottime_s()` at which the node stops.
     """
     origin = None if contact is None else contact.origin
@@ -124,7 +119,10 @@ async def open_node(
         if origin is not None:
             folder.write_origin(origin)
 
+    roster: Roster
+
     async def accept(genesis: Genesis) -> None:
+        nonlocal roster
         roster = await load_or_fetch_roster(store, transport, buckets, genesis, contact)
         await asyncio.to_thread(accept_run, roster, events)
         save_choices()  # This happens only now, so that options that cannot work are not remembered.
@@ -139,14 +137,8 @@ async def open_node(
             folder.write_invite(contact.invite)
         identity = load_identity(folder) or Identity.load_or_create(folder.path)
         relays = _choose_relays(config, contact, last_stats, events)
-        # The transport needs the node's request handler, but the node cannot be built until the transport has
-        # downloaded the genesis. `deferred_handler` stands in until `deferred_handler.bind` is called below.
-        deferred_handler = DeferredHandler()
         rate_limiter = RateLimiter.from_mbit(config.max_mbit)
-        async with (
-            _listen(folder, config, contact, identity, relays, deferred_handler, rate_limiter) as transport,
-            contextlib.AsyncExitStack() as stack,
-        ):
+        async with _listen(folder, config, contact, identity, relays, rate_limiter) as transport:
             expected_run_id = folder.read_run_id() if contact is None else contact.run_id
             buckets = [open_bucket(url, expected_run_id, rate_limiter, folder.path) for url in config.bucket]
             if origin is not None and not folder.has_genesis:  # The node may be stopped before a sealer responds.
@@ -154,28 +146,9 @@ async def open_node(
             waiter = Waiter(origin, clock, events, deadline_s)
             genesis = await waiter.retry(partial(load_or_fetch_genesis, folder, transport, buckets, contact, accept))
             model = model.for_run(genesis)
-            holders = (contact or Contact(expected_run_id, ()))._replace(peers=_list_known_peers(folder, contact))
-            applicant = Applicant(transport, genesis, holders.dialable_peers)
-            is_new_guest = origin is not None and folder.read_node_id() is None and folder.read_invite() is None
-            if is_new_guest and config.train and genesis.init_bytes > SMALL_MODEL_BYTES:
-                await waiter.wait_for_slot(applicant)
-                stack.enter_context(applicant.keep_slot())
-            initial_weights = await load_or_fetch_initial_weights(
-                store, transport, buckets, genesis, holders, events, waiter.retry
-            )
-            theta0 = initial_weights[INITIAL_WEIGHTS_KEY]
-            ledger = await asyncio.to_thread(load_ledger, store, genesis, theta0, config)
-            admin_key = load_admin_key(genesis)
-            screening = None
-            if is_serving and genesis.is_public:
-                is_sealer = identity.id in ledger.roster.sealers
-                screening = await asyncio.to_thread(
-                    _make_screening_model, model, ledger.roster, config, is_sealer=is_sealer
-                )
-                if is_sealer and screening is None:
-                    events.emit(_describe_missing_aggregation())
-                elif is_sealer and (warning := check_aggregation(folder.path, genesis, config=config)) is not None:
-                    events.emit(warning)
+
+            initial_weights = InitialWeights(store, genesis)
+            ledger = await asyncio.to_thread(load_ledger, store, genesis, initial_weights, config)
             make_scorer = model.make_scorer if is_serving else None
             node = Node(
                 identity=identity,
@@ -184,25 +157,31 @@ async def open_node(
                 clock=clock,
                 rng=random.Random(identity.id),
                 invite=folder.read_invite(),
-                admin_key=admin_key,
-                screening=screening,
-                link=config.choose_link(has_relays=bool(relays.urls)),
+                admin_key=load_admin_key(genesis),
                 score=None if make_scorer is None else make_scorer(genesis, folder),
                 name=config.name,
-                is_training=config.train,
+                is_training=False,  # Peers would otherwise count it as a worker while it downloads.
                 events=events,
             )
-            applicant.is_starting = lambda: node.is_training and not node.submitter.has_trainer
+            transport.is_member = node.peers.is_member
+            transport.is_established = node.peers.is_established
+            _add_buckets(node, config.bucket, buckets)
+            await node.admission.admit_decisions([decision.wire for decision in roster.signed])
+            node.extension = await asyncio.to_thread(model.make_extension, node, config, is_serving)
+
+            holders = (contact or Contact(expected_run_id, ()))._replace(peers=_list_known_peers(folder, contact))
+            await fetch_if_missing(initial_weights, node, holders.dialable_peers, waiter, will_train=config.train)
             folder.write_node_id(identity.id)
             save_backups(folder)
-            _add_buckets(node, config.bucket, buckets)
-            deferred_handler.bind(node.handler, node.peers)
+            node.is_training = config.train
+            await transport.start(node.handler)
+
             session = NodeSession(
                 folder=folder,
                 config=config,
                 model=model,
                 node=node,
-                initial_weights=initial_weights,
+                initial_weights=initial_weights.tensors,
                 last_stats=last_stats,
                 relay=RelayMonitor(relays, transport.wait_for_relay, partial(is_cut_off, node), clock, events),
                 sealing=SealingMonitor(node),
@@ -223,7 +202,6 @@ async def _listen(
     contact: Contact | None,
     identity: Identity,
     relays: Relays,
-    handler: DeferredHandler,
     rate_limiter: RateLimiter | None,
 ) -> AsyncIterator[P2PTransport]:
     """Accept connections during the block. Afterward, delete the ticket, which names this address."""
@@ -235,11 +213,10 @@ async def _listen(
         last_port=folder.read_port(),
         relay_urls=relays.urls,
         contacts={peer.id for peer in _list_known_peers(folder, contact)},
-        is_member=handler.is_member,
-        is_established=handler.is_established,
+        is_member=assume_stranger,
         limiter=rate_limiter,
     )
-    await transport.start(handler)
+    await transport.open()
     try:
         folder.write_port(transport.address)
         yield transport
@@ -337,26 +314,6 @@ def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConf
     """Load the records and the merged model that a node has saved. Raise `StoreCorrupt` if they are damaged."""
     with explain_foreign_records(store.folder):
         return Ledger(store, genesis, compute_run_id(genesis), theta0, round(config.keep_gb * 1e9))
-
-
-def _make_screening_model(
-    model: ModelFunctions, roster: Roster, config: NodeConfig, *, is_sealer: bool
-) -> ScreeningModel | None:
-    """Return how the node screens the updates of guests (uninvited workers), or None if it has no code for that."""
-    if model.make_screening_model is None:
-        return None
-    try:
-        return model.make_screening_model(roster.genesis, config, is_sealer, roster.settings)
-    except (InvalidData, ModelMismatch, MissingPackage):  # A node can follow a run whose model it cannot build.
-        if is_sealer:
-            raise
-        return None
-
-
-def _describe_missing_aggregation() -> Notice:
-    text = "this sealer cannot compute the model's loss, so it does not take the updates of this public run's guests"
-    hint = "Install the version of spikemesh that the run was created with."
-    return Notice.warning(Code.SEALER_LACKS_LOSS, text, hint=hint)
 
 
 async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_patient: bool = False) -> int:

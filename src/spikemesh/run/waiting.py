@@ -15,10 +15,9 @@ from typing import TypeVar
 
 from spikemesh.errors import OtherProtocol, PeerUnreachable, TicketError, TransportError, join_sentences
 from spikemesh.notices import Code, Notice
-from spikemesh.public.guest.applicant import Applicant
 from spikemesh.run.folder import Origin
 from spikemesh.run.target import fetch_ticket
-from spikemesh.swarm.clock import Clock
+from spikemesh.swarm.clock import Clock, give_up_after
 from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.node import Node
@@ -63,6 +62,14 @@ class Waiter:
 
     async def retry(self, download: Callable[[], Awaitable[T]]) -> T:
         """Call `download` until a peer delivers, or raise `TicketChanged` or `TimeLimit`."""
+        if self._deadline_s is None:
+            return await self._retry(download)
+        async with give_up_after(self._deadline_s - self._clock.boottime_s()):
+            return await self._retry(download)
+        self._events.emit(Notice.warning(Code.TIME_LIMIT_REACHED, "reached the time limit; stopping"))
+        raise TimeLimit
+
+    async def _retry(self, download: Callable[[], Awaitable[T]]) -> T:
         start_s = self._clock.boottime_s()
         next_reminder_s = start_s
         delay_s = FIRST_RETRY_S
@@ -78,28 +85,10 @@ class Waiter:
             if now_s >= next_reminder_s:
                 next_reminder_s = now_s + REMINDER_PERIOD_S
                 self._events.emit(_describe_wait(now_s - start_s, problem))
-            self._check_deadline()
             # The jitter keeps a night's newcomers from arriving in the same second.
             await self._clock.sleep(delay_s * random.uniform(0.5, 1.0))
             delay_s = min(2 * delay_s, MAX_RETRY_S)
             await self._read_page()
-
-    async def wait_for_slot(self, applicant: Applicant) -> None:
-        """Wait while the run is full, or raise `TicketChanged` or `TimeLimit`."""
-        next_reminder_s = -math.inf
-        while not await self.retry(applicant.ask):
-            if self._clock.boottime_s() >= next_reminder_s:
-                next_reminder_s = self._clock.boottime_s() + REMINDER_PERIOD_S
-                text = "the run is full, so this node waits for a slot. It neither trains nor downloads the model"
-                hint = "Leave this running, and it starts by itself. Free slots are drawn by lot in each round."
-                self._events.emit(Notice.warning(Code.WAITING_FOR_SLOT, text, hint=hint))
-            self._check_deadline()
-            await self._clock.sleep(applicant.period_s)
-
-    def _check_deadline(self) -> None:
-        if self._deadline_s is not None and self._clock.boottime_s() >= self._deadline_s:
-            self._events.emit(Notice.warning(Code.TIME_LIMIT_REACHED, "reached the time limit; stopping"))
-            raise TimeLimit
 
     async def watch_page(self, node: Node) -> None:
         """Read the page whenever a running node reaches no sealer, until that raises `TicketChanged`."""

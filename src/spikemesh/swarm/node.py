@@ -9,10 +9,9 @@ these parts:
 - `CatchUp` adopts newer manifests.
 - `Repair` replaces damaged files.
 - `Service` answers requests from peers.
-- On a sealer, `Sealer` signs manifests, `Scorer` measures the validation curve, and `Aggregator` adds up the updates
-  of *guests*, who have no invite.
-- On a guest, `Submitter` learns from a sealer when its updates are due, and delivers them.
+- On a sealer, `Sealer` signs manifests, and `Scorer` measures the validation curve.
 - With the admin key, `Admin` signs decisions.
+- An `Extension` adds whatever else the run needs, such as the guests and the aggregators of a public run.
 
 Besides connecting them, this module handles the start (`bootstrap`) and the end of training (`finish_training`). Both
 *greet* peers: two nodes swap their addresses, whether they still train, and their *proofs* (keys signed with invites).
@@ -28,14 +27,11 @@ from functools import partial
 
 from spikemesh import __version__
 from spikemesh.notices import Code, Notice
-from spikemesh.public.aggregator.aggregator import Aggregator
-from spikemesh.public.aggregator.traffic import FAST_LINK, Link
-from spikemesh.public.guest.guest import Submitter
-from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.swarm.clock import Clock, Offload, give_up_after, run_in_thread
-from spikemesh.swarm.codec import Hello, is_valid_proof, sign_proof
+from spikemesh.swarm.codec import Hello, Refusal, is_valid_proof, sign_proof
 from spikemesh.swarm.crdt import Proof, Record, RecordSet
 from spikemesh.swarm.events import EventBus
+from spikemesh.swarm.extension import Extension
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles import Role
@@ -52,6 +48,7 @@ from spikemesh.swarm.sync.gossip import GossipBackend, GossipConfig
 from spikemesh.swarm.sync.peers import MAX_PEERS, Peer, PeerTable, to_peer_info
 from spikemesh.swarm.sync.repair import Repair
 from spikemesh.swarm.sync.service import Service
+from spikemesh.swarm.sync.uploads import Uploads
 from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.utils.files.scratch import Blob
 
@@ -73,9 +70,6 @@ NON_MEMBER_TIMEOUT_S = 3.0
 It is short, so that a stalling non-member cannot delay an admin who has started the node to ban it.
 """
 
-HAND_OVER_TIMEOUT_S = 15.0
-"""How long a stopping guest or sealer waits for others to download its last update or aggregate."""
-
 GONE_FAILURES = 4
 """A finished peer has left after this many failed requests in a row. Fewer may have been sent before it restarted."""
 
@@ -92,8 +86,6 @@ class Node:
     Args:
         invite: The key pair of the invite that makes this node a member.
         admin_key: The run's admin key, if this machine has it.
-        screening: Lets a sealer screen and aggregate its guests' updates in a public run.
-        link: The speeds of its connection, which limit the number of its guests.
         score: Lets a sealer add points to the validation curve.
         name: The display name that peers see.
         is_training: Whether peers should expect updates from this node.
@@ -110,8 +102,6 @@ class Node:
         rng: random.Random,
         invite: Identity | None = None,
         admin_key: Identity | None = None,
-        screening: ScreeningModel | None = None,
-        link: Link = FAST_LINK,
         score: Score | None = None,
         name: str = "",
         is_training: bool = True,
@@ -154,10 +144,6 @@ class Node:
         self.repair = Repair(self.context, self.peers)
         self.sealer = Sealer(self.context)
         self.scorer = None if score is None else Scorer(self.context, self.sealer, score)
-        self.aggregator = (
-            Aggregator(self.context, screening, link) if screening is not None and ledger.genesis.is_public else None
-        )
-        self.context.aggregator = self.aggregator
         self.catch_up.reseal = partial(reseal_on_reset, self.context)
         self.admin = None if admin_key is None else Admin(self.context, admin_key)
         self.gossip = GossipBackend(
@@ -171,8 +157,10 @@ class Node:
         self.backends: list[SyncBackend] = [self.gossip]
         """The sync backends. Add any others before calling `run`."""
         self.buckets: list[BucketBackend] = []
-        self.submitter = Submitter(self.context, self.gossip.submit, lambda: self.role == "guest")
-        self.handler = Service(self.context, self.gossip, self.peers, transport)
+        self.extension = Extension()
+        """Replace this before calling `run`."""
+        self.uploads = Uploads(self.context, self.peers, transport)
+        self.handler = Service(self.context, self.gossip, self.peers, self.uploads, self._ask_extension)
 
     @property
     def role(self) -> Role:
@@ -215,10 +203,13 @@ class Node:
     def _is_guest(self) -> bool:
         return self.ledger.genesis.is_public and not self.context.is_member
 
+    def _ask_extension(self, peer_id: bytes, request: bytes) -> bytes | Refusal:
+        return self.extension.answer(peer_id, request)
+
     async def run(self) -> None:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
         async with asyncio.TaskGroup() as group:
-            roles = (self.sealer, self.scorer, self.aggregator, self.submitter)
+            roles = (self.sealer, self.scorer, self.extension)
             for part in (*self.backends, self.catch_up, self.repair, *roles):
                 if part is not None:
                     group.create_task(part.run())
@@ -237,20 +228,17 @@ class Node:
         """
         return bool(await self.admission.insert([record], {record.body.delta_hash: delta}))
 
-    async def hand_over(self) -> None:
-        """Before a clean stop, let a guest deliver its last update and a sealer publish its cohort, in limited time.
-
-        Call this after `run` was canceled, while the transport still answers requests.
-        """
-        await self.submitter.flush(HAND_OVER_TIMEOUT_S)
-        if self.aggregator is not None and await self.aggregator.close_cohort():
-            async with give_up_after(HAND_OVER_TIMEOUT_S):
-                await self.wait_until_fetched()
-
     def has_delivered(self) -> bool:
         """Return whether another member or a bucket is known to have this node's decisions and manifest."""
         records = self.ledger.records
         return any(backend.has_delivered(records) for backend in self.backends)
+
+    def add_contacts(self, contacts: Sequence[PeerAddress], proofs: Mapping[bytes, Proof] | None = None) -> None:
+        """Add peers to the table without contacting them. `bootstrap` describes the arguments."""
+        for address in contacts:
+            proof = None if proofs is None else proofs.get(address.id)
+            is_valid = proof is not None and is_valid_proof(proof, self.ledger.run_id, address.id)
+            self.peers.add(address, proof if is_valid else None)
 
     async def bootstrap(
         self,
@@ -269,12 +257,8 @@ class Node:
         Returns:
             The number of contacts and buckets that responded.
         """
-        for address in contacts:
-            proof = None if proofs is None else proofs.get(address.id)
-            is_valid = proof is not None and is_valid_proof(proof, self.ledger.run_id, address.id)
-            # A contact that does not respond now is retried later.
-            self.peers.add(address, proof if is_valid else None)
-        reachable = await self._greet(contacts[:MAX_GREETED], is_patient=is_patient)
+        self.add_contacts(contacts, proofs)  # A contact that does not respond now is retried later.
+        reachable = await self.greet(contacts, is_patient=is_patient)
         await self.sync_with(reachable)
         num_buckets = 0
         for bucket in self.buckets:
@@ -375,13 +359,13 @@ class Node:
         departed = self.transport.statistics().departed
         return [peer for peer in peers if peer.address.id not in departed]
 
-    async def _greet(self, contacts: tuple[PeerAddress, ...], *, is_patient: bool) -> list[PeerAddress]:
-        """Return the contacts that respond.
+    async def greet(self, contacts: Sequence[PeerAddress], *, is_patient: bool = False) -> list[PeerAddress]:
+        """Greet the first `MAX_GREETED` contacts, which adds their peers to the table. Return those that respond.
 
         Some are usually offline, so this waits only briefly after the first reply. A non-member's reply does not start
         that wait while a member may still respond, or one fast follower could hide all members.
         """
-        tasks = {asyncio.ensure_future(self.gossip.greet(address)): address for address in contacts}
+        tasks = {asyncio.ensure_future(self.gossip.greet(address)): address for address in contacts[:MAX_GREETED]}
         pending = set(tasks)
         sealers = self.ledger.roster.sealers
         awaited = {task for task, address in tasks.items() if address.id in sealers or address.relay_url is not None}

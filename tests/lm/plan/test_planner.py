@@ -20,11 +20,14 @@ from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_SPEEDUPS
 from spikemesh.lm.plan.usage import estimate_usage
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train.config import DevicePlan
-from spikemesh.public.aggregator.traffic import FAST_LINK, HOME_LINK, MIN_SLOTS, PROTOCOL_OVERHEAD, Link
-from spikemesh.public.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET, compute_default_round_s
+from spikemesh.public.aggregator.traffic import MIN_SLOTS
+from spikemesh.public.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET
+from spikemesh.run.config.link import FAST_LINK, HOME_LINK, Link
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.run.costs.capacity import FOLLOWER_PROCESS_BYTES
+from spikemesh.run.costs.usage import PROTOCOL_OVERHEAD
 from spikemesh.swarm.codec import max_delta_bytes
+from spikemesh.swarm.crdt.aggregates import compute_default_round_s
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS
 from tests.ui.cli.conftest import Run

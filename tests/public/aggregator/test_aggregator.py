@@ -1,4 +1,4 @@
-"""Guests spread over the sealers and outlive them. Sealers publish aggregates at their own pace."""
+"""Guests spread over the aggregators and outlive them. Aggregators publish aggregates at their own pace."""
 
 from __future__ import annotations
 
@@ -16,28 +16,36 @@ from spikemesh.public.aggregator.aggregator import OUTAGE_RETRY_S
 from spikemesh.public.aggregator.queue import MAX_ESTABLISHED_ATTEMPTS
 from spikemesh.public.guest.choice import rank_aggregators
 from spikemesh.public.guest.guest import MAX_POLL_S, MIN_TRANSFER_PATIENCE_S
-from spikemesh.public.limits import CLOSING_SHARE, MIN_ROUND_S
+from spikemesh.public.limits import CLOSING_SHARE
+from spikemesh.public.protocol import Rejection
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import find_notices
-from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import WEIGHT_ONE, Update
+from spikemesh.swarm.crdt.aggregates import MIN_ROUND_S
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.roles import guest_queue
 from testbed.simulator import VirtualClock
 from testbed.simulator.cluster import ROUND_TOKENS, make_budget_genesis
 from testbed.simulator.disk import MemoryBlobs
 from testbed.simulator.fixtures import make_update, peer_id
-from testbed.simulator.guests import PUBLIC_GENESIS, STEP_SIZE, QuadraticModel, SimulatedGuest
+from testbed.simulator.guests import (
+    PUBLIC_GENESIS,
+    STEP_SIZE,
+    QuadraticModel,
+    SimulatedGuest,
+    get_aggregator,
+    get_guest,
+    get_obstacle,
+)
 from tests.swarm.hostile.attacks import delay_replies
 from tests.swarm.node.mesh import Mesh
 
 ROUND_S = MIN_ROUND_S
 """The default for so small a model."""
 
-SEALERS = (peer_id(0), peer_id(1))
-GUEST = next(number for number in range(10, 99) if rank_aggregators(SEALERS, peer_id(number))[0] == peer_id(0))
+AGGREGATORS = (peer_id(0), peer_id(1))
+GUEST = next(number for number in range(10, 99) if rank_aggregators(AGGREGATORS, peer_id(number))[0] == peer_id(0))
 """A guest that prefers the founder."""
 
 pytestmark = pytest.mark.genesis(PUBLIC_GENESIS)
@@ -47,11 +55,11 @@ async def join_guest(mesh: Mesh, model: QuadraticModel, number: int = GUEST) -> 
     return SimulatedGuest(await mesh.join(number, invite=None, name=f"guest {number}"), model)
 
 
-async def add_second_sealer(mesh: Mesh, model: QuadraticModel) -> Node:
-    """Start a member, and name it as a sealer while it runs."""
+async def add_second_aggregator(mesh: Mesh, model: QuadraticModel) -> Node:
+    """Start a member, and name it as an aggregator while it runs."""
     second = await mesh.join(1, screening=model.screening)
     await mesh.decide(AddSealer(second.id))
-    await mesh.wait_until(lambda: second.aggregator.is_active, timeout_s=30)
+    await mesh.wait_until(lambda: get_aggregator(second).is_active, timeout_s=30)
     return second
 
 
@@ -64,11 +72,11 @@ def find_codes(node: Node) -> set[Code]:
 
 
 @pytest.mark.parametrize(("curvature", "lengths"), [(0.2, []), (2.0, [1 / 16])])
-async def test_sealer_warns_if_it_takes_less_than_a_quarter_of_a_step(
+async def test_aggregator_warns_if_it_takes_less_than_a_quarter_of_a_step(
     mesh: Mesh, model: QuadraticModel, monkeypatch: pytest.MonkeyPatch, curvature: float, lengths: list[float]
 ) -> None:
-    sealer = await mesh.join(0, screening=model.screening)
-    start = sealer.ledger.theta0[:]
+    founder = await mesh.join(0, screening=model.screening)
+    start = founder.ledger.theta0[:]
     monkeypatch.setattr(model, "compute_loss", lambda theta: 1 + curvature * (theta[:] - start).var() / STEP_SIZE**2)
     guest = await join_guest(mesh, model)
     await guest.submit()
@@ -77,11 +85,11 @@ async def test_sealer_warns_if_it_takes_less_than_a_quarter_of_a_step(
     assert [notice.fields["length"] for notice in notices if notice.level == "warning"] == lengths
 
 
-async def test_sealer_returns_its_freed_memory_after_each_cohort(
+async def test_aggregator_returns_its_freed_memory_after_each_cohort(
     mesh: Mesh, model: QuadraticModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     release = Mock()
-    monkeypatch.setattr("spikemesh.public.aggregator.ledger_screening.release_freed_memory", release)
+    monkeypatch.setattr("spikemesh.public.aggregator.aggregator.release_freed_memory", release)
     await mesh.join(0, screening=model.screening)
     guest = await join_guest(mesh, model)
     await guest.train(2)
@@ -89,11 +97,11 @@ async def test_sealer_returns_its_freed_memory_after_each_cohort(
     assert release.call_count == 2
 
 
-async def test_sealer_says_that_the_loss_test_withheld_an_aggregate(
+async def test_aggregator_says_that_the_loss_test_withheld_an_aggregate(
     mesh: Mesh, model: QuadraticModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sealer = await mesh.join(0, screening=model.screening)
-    start = sealer.ledger.theta0[:]
+    founder = await mesh.join(0, screening=model.screening)
+    start = founder.ledger.theta0[:]
     monkeypatch.setattr(model, "compute_loss", lambda theta: 1 + 1e9 * (theta[:] - start).var() / STEP_SIZE**2)
     guest = await join_guest(mesh, model)
     await guest.submit()
@@ -102,9 +110,9 @@ async def test_sealer_says_that_the_loss_test_withheld_an_aggregate(
 
 
 @pytest.mark.genesis(make_budget_genesis(10**6, PUBLIC_GENESIS))
-async def test_guests_spread_over_the_sealers_and_are_credited(mesh: Mesh, model: QuadraticModel) -> None:
+async def test_guests_spread_over_the_aggregators_and_are_credited(mesh: Mesh, model: QuadraticModel) -> None:
     first = await mesh.join(0, screening=model.screening)
-    await add_second_sealer(mesh, model)
+    await add_second_aggregator(mesh, model)
     loss_before = model.compute_loss(first.ledger.theta0)
     guests = [await join_guest(mesh, model, number) for number in range(10, 14)]
     await asyncio.gather(*(guest.train(5) for guest in guests))
@@ -113,35 +121,37 @@ async def test_guests_spread_over_the_sealers_and_are_credited(mesh: Mesh, model
     await mesh.settle()
 
     assert model.compute_loss(first.ledger.materialize(first.ledger.replica.accumulator)) < loss_before
-    for sealer in SEALERS:
-        aggregates = [aggregate for aggregate in list_aggregates(first) if aggregate.signer == sealer]
+    for aggregator in AGGREGATORS:
+        aggregates = [aggregate for aggregate in list_aggregates(first) if aggregate.signer == aggregator]
         assert [aggregate.seq for aggregate in aggregates] == [*range(1, len(aggregates) + 1)]
         assert all(aggregate.weight == WEIGHT_ONE and aggregate.version_vector is not None for aggregate in aggregates)
-        own_guests = {guest.node.id for guest in guests if rank_aggregators(SEALERS, guest.node.id)[0] == sealer}
+        own_guests = {
+            guest.node.id for guest in guests if rank_aggregators(AGGREGATORS, guest.node.id)[0] == aggregator
+        }
         assert {entry.key for aggregate in aggregates for entry in aggregate.aggregate or ()} == own_guests != set()
     for guest in guests:
         stats = collect_statistics(guest.node)
         assert (stats.guest.num_credited_updates, stats.guest.num_unused, stats.num_own_tokens) == (5, 0, 30)
         assert stats.num_trained_updates == 5 * len(guests)
-        assert stats.guest.is_established and not guest.node.ledger.outbox.unsent
+        assert stats.guest.is_established and not get_guest(guest.node).outbox.unsent
         assert not find_notices(stats)
-    screening = collect_statistics(first).screening
-    assert (screening.num_guests, screening.num_established, screening.num_queued) == (4, 4, 0)
-    assert screening.num_aggregates == sum(aggregate.signer == first.id for aggregate in list_aggregates(first))
+    counts = collect_statistics(first).aggregator
+    assert (counts.num_guests, counts.num_established, counts.num_queued) == (4, 4, 0)
+    assert counts.num_aggregates == sum(aggregate.signer == first.id for aggregate in list_aggregates(first))
 
-    # A sealer that restarts learns the reputations from the aggregates.
+    # An aggregator that restarts learns the reputations from the aggregates.
     await mesh.seal()
     await mesh.stop(0)
     first = await mesh.join(0, screening=model.screening)
     await mesh.clock.sleep(0.1)
-    assert all(first.context.is_established(guest.node.id) for guest in guests)
+    assert all(get_aggregator(first).queue.is_established(guest.node.id) for guest in guests)
 
-    guests[1].node.submitter.sent.last_reason = Rejection.FINISHED
+    get_guest(guests[1].node).sent.last_reason = Rejection.FINISHED
     assert not collect_statistics(guests[1].node).guest.last_reason, "the budget is not spent now"
 
     await mesh.decide(BanKey(guests[0].node.id))
     stats = collect_statistics(first)
-    assert (stats.screening.num_established, stats.num_tokens, stats.num_merged_tokens) == (3, 90, 120)
+    assert (stats.aggregator.num_established, stats.num_tokens, stats.num_merged_tokens) == (3, 90, 120)
     assert [worker.id for worker in stats.workers if worker.is_banned] == [guests[0].node.id.hex()]
 
 
@@ -178,11 +188,11 @@ class SuspendedClock(VirtualClock):
 
 
 @pytest.mark.parametrize("is_closing", [False, True], ids=["waiting", "closing"])
-async def test_suspended_sealer_goes_on_with_rounds_of_the_usual_length(
+async def test_suspended_aggregator_goes_on_with_rounds_of_the_usual_length(
     mesh: Mesh, model: QuadraticModel, is_closing: bool
 ) -> None:
     clock = SuspendedClock()
-    sealer = await mesh.join(0, screening=model.screening, clock=clock)
+    founder = await mesh.join(0, screening=model.screening, clock=clock)
     guest = await join_guest(mesh, model)
     await guest.train(3)
     compute_gradient = model.compute_gradient
@@ -197,16 +207,16 @@ async def test_suspended_sealer_goes_on_with_rounds_of_the_usual_length(
     await asyncio.wait_for(guest.train(5), 7 * ROUND_S)
     await mesh.clock.sleep(2 * ROUND_S)
     assert guest.num_used == 8
-    assert min(b.time_s - a.time_s for a, b in pairwise(list_aggregates(sealer))) >= ROUND_S
+    assert min(b.time_s - a.time_s for a, b in pairwise(list_aggregates(founder))) >= ROUND_S
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("trouble", ["offline", "no model", "no data"])
-async def test_guest_moves_to_the_second_sealer_and_back(mesh: Mesh, model: QuadraticModel, trouble: str) -> None:
+async def test_guest_moves_to_the_second_aggregator_and_back(mesh: Mesh, model: QuadraticModel, trouble: str) -> None:
     first_model = QuadraticModel()
     first_model.is_available = trouble != "no data"
     first = await mesh.join(0, screening=None if trouble == "no model" else first_model.screening)
-    second = await add_second_sealer(mesh, model)
+    second = await add_second_aggregator(mesh, model)
     guest = await join_guest(mesh, model)
     if trouble == "offline":
         await mesh.stop(0)
@@ -227,11 +237,11 @@ async def test_guest_moves_to_the_second_sealer_and_back(mesh: Mesh, model: Quad
 
 
 async def test_cohort_outlasts_a_short_outage(mesh: Mesh, model: QuadraticModel) -> None:
-    sealer = await mesh.join(0, screening=model.screening)
+    founder = await mesh.join(0, screening=model.screening)
     guest = await join_guest(mesh, model)
     model.is_available = False
     await guest.submit()
-    await mesh.wait_until(lambda: sealer.aggregator.outage is not None, timeout_s=10)
+    await mesh.wait_until(lambda: get_aggregator(founder).outage is not None, timeout_s=10)
     model.is_available = True
     await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=OUTAGE_RETRY_S + 10)
 
@@ -245,7 +255,7 @@ async def test_unsent_update_survives_a_restart(mesh: Mesh, model: QuadraticMode
     guest = await join_guest(mesh, model)
     await mesh.join(0, screening=model.screening)
     await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=60)
-    assert not guest.node.ledger.store.blobs.has(record.body.delta_hash)
+    assert not guest.node.ledger.store.outbox.has(record.body.delta_hash)
 
 
 @pytest.mark.genesis(replace(PUBLIC_GENESIS, round_s=16.0))
@@ -253,23 +263,23 @@ async def test_update_that_misses_its_cohort_joins_the_next_and_later_ones_start
     mesh: Mesh, model: QuadraticModel
 ) -> None:
     round_s = mesh.genesis.round_s
-    sealer = await mesh.join(0, screening=model.screening)
+    founder = await mesh.join(0, screening=model.screening)
     guest = await join_guest(mesh, model)
     delay_replies(round_s / 4)(guest.node)
     await guest.train(4)
     await mesh.clock.sleep(round_s)
-    assert [aggregate.time_s / round_s for aggregate in list_aggregates(sealer)] == [2, 3, 4, 5]
+    assert [aggregate.time_s / round_s for aggregate in list_aggregates(founder)] == [2, 3, 4, 5]
 
 
 @pytest.mark.long
 @pytest.mark.genesis(replace(PUBLIC_GENESIS, round_s=16.0))
-async def test_guests_that_queue_for_the_sealers_link_are_told_to_start_earlier(
+async def test_guests_that_queue_for_the_aggregators_link_are_told_to_start_earlier(
     mesh: Mesh, model: QuadraticModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(guest_queue, "MAX_NEW_DOWNLOADS", 1)
-    monkeypatch.setattr(guest_queue, "MAX_ESTABLISHED_DOWNLOADS", 1)
-    sealer = await mesh.join(0, screening=model.screening)
-    downloader = sealer.context.downloader
+    monkeypatch.setattr("spikemesh.public.aggregator.queue.MAX_NEW_DOWNLOADS", 1)
+    monkeypatch.setattr("spikemesh.public.aggregator.queue.MAX_ESTABLISHED_DOWNLOADS", 1)
+    founder = await mesh.join(0, screening=model.screening)
+    downloader = founder.context.downloader
     download = downloader.download
 
     async def download_slowly(*arguments: Any, **options: Any) -> Any:
@@ -279,7 +289,7 @@ async def test_guests_that_queue_for_the_sealers_link_are_told_to_start_earlier(
     downloader.download = download_slowly
     guests = [await join_guest(mesh, model, number) for number in range(10, 18)]
     await asyncio.gather(*(guest.train(10) for guest in guests))
-    sizes = [len(aggregate.counts) for aggregate in list_aggregates(sealer)]
+    sizes = [len(aggregate.counts) for aggregate in list_aggregates(founder)]
     assert sizes[0] < len(guests) and sizes[7:9] == [len(guests)] * 2
 
 
@@ -290,62 +300,64 @@ async def test_guest_whose_delta_is_lost_goes_on(
     await mesh.join(0, screening=model.screening)
     guest = await join_guest(mesh, model)
     lost = await guest.submit()
-    damage(guest.node.ledger.store.blobs, lost.body.delta_hash)
+    damage(guest.node.ledger.store.outbox, lost.body.delta_hash)
     await asyncio.wait_for(guest.train(1), 180)
     await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=10)
 
 
-async def test_guest_and_sealer_hand_over_their_work_when_they_stop(mesh: Mesh, model: QuadraticModel) -> None:
-    sealer = await mesh.join(0, screening=model.screening)
+async def test_guest_and_aggregator_hand_over_their_work_when_they_stop(mesh: Mesh, model: QuadraticModel) -> None:
+    founder = await mesh.join(0, screening=model.screening)
     member = await mesh.join(2)
     guest = await join_guest(mesh, model)
     await mesh.clock.sleep(ROUND_S - mesh.clock.time_s() % ROUND_S + 0.1)  # A cohort has just closed.
     mesh.running[GUEST].cancel()
     await guest.submit()
-    await guest.node.hand_over()
+    await guest.node.extension.hand_over()
     mesh.running[0].cancel()
     await mesh.clock.sleep(2 * ROUND_S)
-    assert not list_aggregates(sealer)
-    await sealer.hand_over()
+    assert not list_aggregates(founder)
+    await founder.extension.hand_over()
     assert member.ledger.records.count_credit(guest.node.id).num_updates == 1
 
-    # Without a sealer, the guest stops at once and keeps its update.
+    # Without an aggregator, the guest stops at once and keeps its update.
     await guest.submit()
-    await asyncio.wait_for(guest.node.hand_over(), 1)
-    assert guest.node.ledger.outbox.unsent
+    await asyncio.wait_for(guest.node.extension.hand_over(), 1)
+    assert get_guest(guest.node).outbox.unsent
 
 
 @pytest.mark.genesis(make_budget_genesis(4, PUBLIC_GENESIS))
 async def test_finished_model_does_not_change(mesh: Mesh, model: QuadraticModel) -> None:
-    sealer = await mesh.join(0, screening=model.screening)
+    founder = await mesh.join(0, screening=model.screening)
     guests = [await join_guest(mesh, model, number) for number in (10, 11, 12)]
     await asyncio.gather(*(guest.train(5) for guest in guests))
     await mesh.clock.sleep(ROUND_S)
     await mesh.settle()
-    assert sealer.ledger.records.num_tokens == 4 * ROUND_TOKENS
-    assert not sealer.aggregator.queue.num_updates and not any(guest.node.ledger.outbox.unsent for guest in guests)
+    assert founder.ledger.records.num_tokens == 4 * ROUND_TOKENS
+    assert not get_aggregator(founder).queue.num_updates and not any(
+        get_guest(guest.node).outbox.unsent for guest in guests
+    )
 
 
 async def test_guest_is_told_only_when_its_work_keeps_being_wasted(mesh: Mesh, model: QuadraticModel) -> None:
-    sealer = await mesh.join(0, screening=model.screening)
+    founder = await mesh.join(0, screening=model.screening)
     guest = await join_guest(mesh, model)
     guest.signal = -1
     await guest.train(2)
     await mesh.clock.sleep(ROUND_S)
-    assert guest.node.submitter.sent.num_unused == 2, "it learns the last outcome although it has stopped training"
+    assert get_guest(guest.node).sent.num_unused == 2, "it learns the last outcome although it has stopped training"
     assert not find_codes(guest.node)
     await guest.train(2)
     await mesh.clock.sleep(ROUND_S)
     (notice,) = find_notices(collect_statistics(guest.node))
     assert (notice.code, notice.fields["reason"]) == (Code.UPDATES_NOT_USED, "low reputation")
-    (screened,) = collect_statistics(sealer).screening.screened
+    (screened,) = collect_statistics(founder).aggregator.screened
     assert (screened.name, screened.num_rejected, screened.reason) == (guest.node.name, 4, "low reputation")
     assert screened.reputation < 0 and screened.is_current
 
     guest.signal = 0.4
     await guest.train(12)
     assert guest.num_used and not find_codes(guest.node)
-    assert not collect_statistics(sealer).screening.screened[0].is_current
+    assert not collect_statistics(founder).aggregator.screened[0].is_current
 
 
 async def test_guest_pauses_while_its_update_does_not_get_through(mesh: Mesh, model: QuadraticModel) -> None:
@@ -354,19 +366,19 @@ async def test_guest_pauses_while_its_update_does_not_get_through(mesh: Mesh, mo
     mesh.is_withheld = lambda digest: True
     await guest.train(1)
     await mesh.clock.sleep(MIN_TRANSFER_PATIENCE_S / 2)
-    assert guest.node.submitter.obstacle is None
+    assert get_obstacle(guest.node) is None
     await mesh.clock.sleep(MIN_TRANSFER_PATIENCE_S)
-    assert guest.node.submitter.obstacle == "undelivered"
+    assert get_obstacle(guest.node) == "undelivered"
 
     mesh.is_withheld = lambda digest: False
     await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=3 * ROUND_S)
-    assert guest.node.submitter.obstacle is None
+    assert get_obstacle(guest.node) is None
 
 
 @pytest.mark.long
 async def test_discarded_branch_takes_the_remainder_with_it(mesh: Mesh, model: QuadraticModel) -> None:
     await mesh.join(0)
-    second = await add_second_sealer(mesh, model)
+    second = await add_second_aggregator(mesh, model)
     guest = await join_guest(mesh, model)
     await mesh.train(0)
     await guest.train(2)
@@ -374,36 +386,38 @@ async def test_discarded_branch_takes_the_remainder_with_it(mesh: Mesh, model: Q
     mesh.split(0)
     await guest.train(40)
     await mesh.train(0, 60)
-    aggregator = second.aggregator._screening.aggregator
-    assert aggregator.remainder is not None
+    screening = get_aggregator(second)._screening
+    assert screening.remainder is not None
     mesh.split()
     await mesh.wait_until(lambda: collect_statistics(second).num_discarded > 0, timeout_s=900)
     await mesh.clock.sleep(1)
-    assert aggregator.remainder is None
+    assert screening.remainder is None
 
 
-async def test_huge_claims_in_a_run_without_a_budget_do_not_end_the_sealer(mesh: Mesh, model: QuadraticModel) -> None:
-    sealer = await mesh.join(0, screening=model.screening)
+async def test_huge_claims_in_a_run_without_a_budget_do_not_end_the_aggregator(
+    mesh: Mesh, model: QuadraticModel
+) -> None:
+    founder = await mesh.join(0, screening=model.screening)
     guests = [await join_guest(mesh, model, number) for number in (10, 11)]
     await mesh.clock.sleep(ROUND_S - mesh.clock.time_s() % ROUND_S + 0.1)  # A cohort has just closed.
     for guest in guests:
         await guest.submit(num_tokens=MAX_TOKENS)
     await mesh.clock.sleep(2 * ROUND_S)
-    assert [len(aggregate.counts) for aggregate in list_aggregates(sealer)] == [2]
+    assert [len(aggregate.counts) for aggregate in list_aggregates(founder)] == [2]
 
 
 @pytest.mark.genesis(replace(PUBLIC_GENESIS, round_s=10000.0))
-async def test_established_key_cannot_make_the_sealer_download_without_end(
+async def test_established_key_cannot_make_the_aggregator_download_without_end(
     mesh: Mesh, model: QuadraticModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sealer = await mesh.join(0, screening=model.screening)
-    queue = sealer.aggregator.queue
+    founder = await mesh.join(0, screening=model.screening)
+    queue = get_aggregator(founder).queue
     monkeypatch.setattr(queue, "is_established", lambda key: True)
     node = await mesh.join(GUEST, invite=None)
     for seq in range(1, MAX_ESTABLISHED_ATTEMPTS + 2):
-        await node.submitter.add(*make_update(GUEST, seq, delta=b"junk %d" % seq, invite=None, run_id=mesh.run_id))
+        await get_guest(node).deliver(*make_update(GUEST, seq, delta=b"junk %d" % seq, invite=None, run_id=mesh.run_id))
         await mesh.clock.sleep(2 * MAX_POLL_S)
-    assert queue.log.screened[node.id].num_updates == MAX_ESTABLISHED_ATTEMPTS and node.ledger.outbox.unsent
+    assert queue.log.screened[node.id].num_updates == MAX_ESTABLISHED_ATTEMPTS and get_guest(node).outbox.unsent
 
-    await sealer.aggregator.close_cohort()
-    await mesh.wait_until(lambda: not node.ledger.outbox.unsent, timeout_s=3 * MAX_POLL_S)
+    await get_aggregator(founder).close_cohort()
+    await mesh.wait_until(lambda: not get_guest(node).outbox.unsent, timeout_s=3 * MAX_POLL_S)

@@ -1,4 +1,4 @@
-"""Flood one sealer with fresh keys while honest guests train, with real nodes in virtual time."""
+"""Flood one aggregator with fresh keys while honest guests train, with real nodes in virtual time."""
 
 from __future__ import annotations
 
@@ -9,25 +9,21 @@ import itertools
 import pytest
 
 from spikemesh.errors import InvalidData, PeerUnreachable
-from spikemesh.public.limits import MAX_NEW_KEYS, MIN_ROUND_S
-from spikemesh.swarm.codec import (
-    BlobPart,
-    GetBlob,
-    Hello,
-    PeerInfo,
-    Receipt,
-    Refusal,
-    Submission,
-    Welcome,
-    decode_message,
-    encode_message,
-)
+from spikemesh.public.limits import MAX_NEW_KEYS
+from spikemesh.public.protocol import Submission, send_submission
+from spikemesh.swarm.codec import BlobPart, GetBlob, Hello, PeerInfo, Refusal, Welcome, decode_message, encode_message
+from spikemesh.swarm.crdt.aggregates import MIN_ROUND_S
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.rpc import call_peer
 from testbed.simulator import run_in_virtual_time
 from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import THETA0, make_update, peer_id
-from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
+from testbed.simulator.guests import (
+    PUBLIC_GENESIS,
+    QuadraticModel,
+    SimulatedGuest,
+    get_aggregator,
+)
 from testbed.simulator.memory_transport import MemoryTransport
 
 pytestmark = pytest.mark.long
@@ -37,7 +33,7 @@ WARM_UP_ROUNDS = 6
 FIRST_FLOOD_KEY = 1000
 
 
-async def attack(cluster: Cluster, sealer: Node, model: QuadraticModel, index: int) -> None:
+async def attack(cluster: Cluster, founder: Node, model: QuadraticModel, index: int) -> None:
     """Submit noise under one key, twice per cohort. Every other key withholds it."""
     transport = MemoryTransport(cluster.network, id=peer_id(index))
     delta = b""
@@ -50,9 +46,9 @@ async def attack(cluster: Cluster, sealer: Node, model: QuadraticModel, index: i
         return encode_message(BlobPart(data=delta, total_bytes=len(delta)))
 
     await transport.start(answer)
-    address = sealer.transport.address
+    address = founder.transport.address
     try:
-        # The greetings also flood the sealer's table of peers.
+        # The greetings also flood the aggregator's table of peers.
         await call_peer(transport, address, Hello(run_id=cluster.run_id, address=PeerInfo(id=peer_id(index))), Welcome)
         for seq in itertools.count(1):
             delta = model.make_signs(THETA0, seed=index << 20 | seq, signal=0)
@@ -60,7 +56,7 @@ async def attack(cluster: Cluster, sealer: Node, model: QuadraticModel, index: i
             is_taken = False
             while not is_taken:
                 with contextlib.suppress(PeerUnreachable, InvalidData):
-                    receipt = await call_peer(transport, address, Submission(record=record.wire), Receipt)
+                    receipt = await send_submission(transport, address, Submission(record=record.wire))
                     is_taken = receipt.state in ("queued", "judged")
                 await cluster.clock.sleep(0.0 if is_taken else ROUND_S / 2)
     finally:
@@ -72,31 +68,30 @@ async def check_flood(num_keys: int, num_established: int, num_newcomers: int, n
     async with Cluster(None, genesis=PUBLIC_GENESIS) as cluster, asyncio.TaskGroup() as group:
         clock = cluster.clock
         model = QuadraticModel()
-        sealer = await cluster.start(0, screening=model.screening)
-        assert sealer.aggregator is not None
+        founder = await cluster.start(0, screening=model.screening)
 
         async def start_guest(number: int) -> SimulatedGuest:
-            return SimulatedGuest(await cluster.start(number, sealer, invite=None), model)
+            return SimulatedGuest(await cluster.start(number, founder, invite=None), model)
 
         def count_used(keys: list[bytes]) -> int:
-            return sum(sealer.ledger.records.count_credit(key).num_updates for key in keys)
+            return sum(founder.ledger.records.count_credit(key).num_updates for key in keys)
 
         guests = [await start_guest(number) for number in range(1, 1 + num_established)]
         keys = [guest.node.id for guest in guests]
         await asyncio.gather(*(guest.train(WARM_UP_ROUNDS) for guest in guests))
         await clock.sleep(ROUND_S)
-        assert all(map(sealer.context.is_established, keys))
+        assert all(map(get_aggregator(founder).queue.is_established, keys))
         num_used_before = count_used(keys)
 
         flood_keys = range(FIRST_FLOOD_KEY, FIRST_FLOOD_KEY + num_keys)
-        background = [group.create_task(attack(cluster, sealer, model, index)) for index in flood_keys]
+        background = [group.create_task(attack(cluster, founder, model, index)) for index in flood_keys]
         await clock.sleep(ROUND_S)
         newcomers = [await start_guest(500 + index) for index in range(num_newcomers)]
         background += [group.create_task(newcomer.train()) for newcomer in newcomers]
         training = asyncio.gather(*(guest.train(num_rounds) for guest in guests))
         max_queued = 0
         while not training.done():
-            max_queued = max(max_queued, sealer.aggregator.queue.num_updates)
+            max_queued = max(max_queued, get_aggregator(founder).queue.num_updates)
             await clock.sleep(ROUND_S / 8)
         await clock.sleep(ROUND_S)  # The last updates reach an aggregate.
         for task in background:

@@ -1,16 +1,14 @@
-"""A sealer's log of outcomes stays bounded and fair under a flood of keys."""
+"""An aggregator's log of outcomes stays bounded and fair under a flood of keys."""
 
 from __future__ import annotations
-
-from typing import get_args
 
 from msgspec.structs import replace
 
 from spikemesh.public.aggregator.guest_log import MAX_LOGGED_KEYS, MAX_SCREENED_KEYS, RECENT_ROUNDS, GuestLog
-from spikemesh.public.guest.guest import Obstacle
+from spikemesh.public.guest.state import Obstacle
 from spikemesh.public.limits import MAX_NEW_KEYS
-from spikemesh.public.status import OBSTACLES, REASONS
-from spikemesh.swarm.codec import Rejection
+from spikemesh.public.protocol import Rejection
+from spikemesh.public.reasons import OBSTACLES, REASONS
 from testbed.simulator.fixtures import make_update
 
 KEYS = [number.to_bytes(32) for number in range(600)]
@@ -45,4 +43,4 @@ def test_share_of_used_work_is_recent_and_neither_a_flood_nor_a_demotion_hides_i
 
 def test_each_rejection_has_words() -> None:
     assert REASONS.keys() == set(Rejection)
-    assert OBSTACLES.keys() == set(get_args(Obstacle))
+    assert OBSTACLES.keys() == set(Obstacle)

@@ -1,4 +1,4 @@
-"""A sealer takes as many guests as its link carries, and those who work keep their slots."""
+"""An aggregator takes as many guests as its link carries, and those who work keep their slots."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from dataclasses import replace
 
 import pytest
 
-from spikemesh.errors import PeerUnreachable
 from spikemesh.public.aggregator.slots import GRACE_ROUNDS, MAX_APPLICANTS, Slots
-from spikemesh.public.aggregator.traffic import FAST_LINK, HOME_LINK, MIN_SLOTS, AggregatorTraffic, Link
-from spikemesh.public.guest.applicant import MAX_UNANSWERED, Applicant
+from spikemesh.public.aggregator.traffic import MIN_SLOTS, AggregatorTraffic
 from spikemesh.public.guest.guest import MIN_TRANSFER_PATIENCE_S
+from spikemesh.run.config.link import FAST_LINK, HOME_LINK, Link
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.swarm.codec import GetBlob, Message, Refusal
-from spikemesh.swarm.crdt.moderation import AddSealer
-from spikemesh.swarm.sync.service import DeferredHandler
 from testbed.simulator.cluster import Cluster
-from testbed.simulator.fixtures import peer_id
-from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
-from testbed.simulator.memory_transport import MemoryTransport
+from testbed.simulator.guests import (
+    PUBLIC_GENESIS,
+    QuadraticModel,
+    SimulatedGuest,
+    get_obstacle,
+)
 from tests.swarm.hostile.attacks import rewrite_replies
 
-TRAFFIC = AggregatorTraffic(num_coordinates=88_000_000, num_sealers=1, round_s=300)
+TRAFFIC = AggregatorTraffic(num_coordinates=88_000_000, num_aggregators=1, round_s=300)
 ENTRY_ROUNDS = 22
 KEYS = [number.to_bytes(32) for number in range(300)]
 WORKERS = KEYS[:20]
@@ -114,34 +114,6 @@ def test_the_assumed_link_follows_the_options_and_always_has_some_slots() -> Non
 
 
 @pytest.mark.genesis(PUBLIC_GENESIS)
-async def test_newcomer_waits_through_a_restart_of_a_full_sealer_and_finds_a_later_one(cluster: Cluster) -> None:
-    model = QuadraticModel()
-    options = {"screening": model.screening, "link": Link(1e-6, 1e-6)}
-    sealer = await cluster.start(0, **options)
-    nodes = [await cluster.start(10 + index, sealer, invite=None) for index in range(MIN_SLOTS)]
-    await asyncio.gather(*(SimulatedGuest(node, model).train(3) for node in nodes))
-    await asyncio.sleep(5)
-    transport = MemoryTransport(cluster.network, id=peer_id(99))
-    await transport.start(DeferredHandler())
-    applicant = Applicant(transport, PUBLIC_GENESIS, [sealer.transport.address])
-    assert not await applicant.ask()
-
-    await cluster.stop(0)
-    for _ in range(MAX_UNANSWERED):
-        with pytest.raises(PeerUnreachable):
-            await applicant.ask()
-    sealer = await cluster.start(0, **options)
-    await asyncio.sleep(1)
-    assert not await applicant.ask()
-
-    second = await cluster.start(1, sealer, **options)
-    await sealer.admin.apply(AddSealer(second.id))
-    await asyncio.sleep(5)
-    assert await applicant.ask() or await applicant.ask()
-    await transport.close()
-
-
-@pytest.mark.genesis(PUBLIC_GENESIS)
 async def test_guest_that_lacks_aggregates_pauses_until_they_arrive(cluster: Cluster) -> None:
     is_congested = True
 
@@ -149,14 +121,14 @@ async def test_guest_that_lacks_aggregates_pauses_until_they_arrive(cluster: Clu
         return Refusal(reason="busy", text="") if is_congested and isinstance(request, GetBlob) else reply
 
     model = QuadraticModel()
-    sealer = await cluster.start(0, screening=model.screening, prepare=rewrite_replies(refuse))
-    guest = SimulatedGuest(await cluster.start(1, sealer, invite=None), model)
+    founder = await cluster.start(0, screening=model.screening, prepare=rewrite_replies(refuse))
+    guest = SimulatedGuest(await cluster.start(1, founder, invite=None), model)
     training = asyncio.ensure_future(guest.train())
     await asyncio.sleep(MIN_TRANSFER_PATIENCE_S + 5)
-    assert guest.node.submitter.obstacle == "behind"
-    num_aggregates = len(sealer.ledger.records)
+    assert get_obstacle(guest.node) == "behind"
+    num_aggregates = len(founder.ledger.records)
     await asyncio.sleep(10)
-    assert len(sealer.ledger.records) == num_aggregates
+    assert len(founder.ledger.records) == num_aggregates
     is_congested = False
     await cluster.wait_until(lambda: guest.num_used > num_aggregates, timeout_s=60)
     training.cancel()

@@ -1,4 +1,4 @@
-"""A guest's training loop ends its rounds when its sealer says so, whatever happens to either of them."""
+"""A guest's training loop ends its rounds when its aggregator says so, whatever happens to either of them."""
 
 from __future__ import annotations
 
@@ -21,11 +21,16 @@ from spikemesh.run.monitor.health import diagnose, find_notices
 from spikemesh.swarm.crdt import Genesis, Settings
 from spikemesh.swarm.crdt.moderation import AddSealer, Rollback, Steer
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.roles import guest_slots
 from testbed.simulator import VirtualClock
 from testbed.simulator.cluster import ROUND_TOKENS, STEP_TOKENS, USER_PAUSE, NumpyTrainer, make_virtual_volunteer
-from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel
-from tests.public.aggregator.test_aggregator import GUEST, add_second_sealer, find_codes, list_aggregates
+from testbed.simulator.guests import (
+    PUBLIC_GENESIS,
+    QuadraticModel,
+    get_aggregator,
+    get_guest,
+    make_policy,
+)
+from tests.public.aggregator.test_aggregator import GUEST, add_second_aggregator, find_codes, list_aggregates
 from tests.swarm.node.mesh import Mesh
 
 ROUND_S = 16.0
@@ -113,27 +118,27 @@ async def test_each_aggregate_has_one_update_of_every_guest_with_all_its_steps(
     async def join(number: int, **options: object) -> Node:
         return await mesh.join(number, clock=JumpingClock(number) if has_wrong_clocks else None, **options)
 
-    sealer = await join(0, screening=model.screening)
+    founder = await join(0, screening=model.screening)
     steps_s = {10: 0.8, 11: 1.5, 12: 3.0}
     guests = [Guest(await join(n, invite=None), n, model, tmp_path, step_s) for n, step_s in steps_s.items()]
     await mesh.clock.sleep(10 * ROUND_S + 1)
 
-    assert [len(aggregate.counts) for aggregate in list_aggregates(sealer)] == [len(guests)] * 10
+    assert [len(aggregate.counts) for aggregate in list_aggregates(founder)] == [len(guests)] * 10
     for guest, step_s in zip(guests, steps_s.values(), strict=True):
         assert guest.trainer.step >= 10 * ROUND_S / step_s - 1 and guest.num_lost_steps == 0
         assert len(guest.trainer.rebased_on) >= 10, "each aggregate is taken in at once"
         # An update is handed over a little before its aggregate, and the guest takes that in after a whole step.
         max_delay = MIN_UPLOAD_MARGIN_SHARE + 3 * step_s / ROUND_S
-        assert MIN_UPLOAD_MARGIN_SHARE <= guest.node.ledger.outbox.newest.body.delay <= max_delay
+        assert MIN_UPLOAD_MARGIN_SHARE <= get_guest(guest.node).outbox.newest.body.delay <= max_delay
     tokens_per_s = sum(STEP_TOKENS / step_s for step_s in steps_s.values())
-    remaining_tokens = sealer.ledger.records.budget_tokens - sealer.ledger.records.num_tokens
+    remaining_tokens = founder.ledger.records.budget_tokens - founder.ledger.records.num_tokens
     assert guests[0].worker.statistics().eta_s == pytest.approx(remaining_tokens / tokens_per_s, rel=0.2)
 
 
 async def test_slow_paused_and_absent_guests_never_delay_an_aggregate(
     mesh: Mesh, model: QuadraticModel, tmp_path: Path
 ) -> None:
-    sealer = await mesh.join(0, screening=model.screening)
+    founder = await mesh.join(0, screening=model.screening)
     fast = await start_guest(mesh, model, tmp_path, 10, step_s=4.0)
     slow = await start_guest(mesh, model, tmp_path, 11, step_s=1.3 * ROUND_S)
     paused = await start_guest(mesh, model, tmp_path, 12, step_s=4.0)
@@ -144,24 +149,24 @@ async def test_slow_paused_and_absent_guests_never_delay_an_aggregate(
     await mesh.stop(13)
     await mesh.clock.sleep(8 * ROUND_S)
 
-    aggregates = list_aggregates(sealer)
+    aggregates = list_aggregates(founder)
     assert [aggregate.time_s for aggregate in aggregates] == [ROUND_S * number for number in range(1, 9)]
     assert all(fast.node.id in aggregate.counts for aggregate in aggregates)
     assert slow.num_credited_steps >= 4 and paused.num_credited_steps == 0
-    assert paused.node.id not in sealer.aggregator.slot_holders
+    assert paused.node.id not in get_aggregator(founder).queue.slots.holders
     paused.pause = None
     await paused.wait_for_credit(mesh)
     assert paused.num_lost_steps == 0
 
 
 @pytest.mark.parametrize("phase", [0.05, 0.5, 0.78, 0.95])
-async def test_killed_sealer_costs_at_most_two_rounds(
+async def test_killed_aggregator_costs_at_most_two_rounds(
     mesh: Mesh, model: QuadraticModel, tmp_path: Path, phase: float
 ) -> None:
     """It dies just after an aggregate, in mid-round, between the last check-in and the delivery, or with the update."""
     await mesh.join(0, screening=model.screening)
     await mesh.clock.sleep(0.4 * ROUND_S)
-    second = await add_second_sealer(mesh, model)
+    second = await add_second_aggregator(mesh, model)
     guest = await start_guest(mesh, model, tmp_path)
     await mesh.clock.sleep((4 + phase) * ROUND_S - mesh.clock.monotonic_s())
     await mesh.stop(0)
@@ -172,7 +177,7 @@ async def test_killed_sealer_costs_at_most_two_rounds(
     assert guest.num_lost_steps <= 2 * ROUND_S + 1
 
 
-async def test_guest_pauses_and_loses_no_work_while_the_only_sealer_is_away_for_ten_rounds(
+async def test_guest_pauses_and_loses_no_work_while_the_only_aggregator_is_away_for_ten_rounds(
     mesh: Mesh, model: QuadraticModel, tmp_path: Path
 ) -> None:
     await mesh.join(0, screening=model.screening)
@@ -197,15 +202,15 @@ async def test_guest_pauses_and_loses_no_work_while_the_only_sealer_is_away_for_
 async def test_guest_at_its_limit_waits_in_silence_and_follows_a_raised_budget(
     mesh: Mesh, model: QuadraticModel, tmp_path: Path
 ) -> None:
-    sealer = await mesh.join(0, screening=model.screening)
+    founder = await mesh.join(0, screening=model.screening)
     guest = await start_guest(mesh, model, tmp_path)
     for _ in range(round(4.5 * ROUND_S)):
         await mesh.clock.sleep(1)
         assert guest.worker.statistics().state == "training"
-    assert [aggregate.num_tokens for aggregate in list_aggregates(sealer)] == [5 * STEP_TOKENS] * 4
+    assert [aggregate.num_tokens for aggregate in list_aggregates(founder)] == [5 * STEP_TOKENS] * 4
     await mesh.decide(Steer(Settings(budget_tokens=make_genesis(8).budget_tokens)))
     await guest.wait_for_credit(mesh)
-    assert list_aggregates(sealer)[-1].num_tokens == 8 * STEP_TOKENS and guest.num_lost_steps == 0
+    assert list_aggregates(founder)[-1].num_tokens == 8 * STEP_TOKENS and guest.num_lost_steps == 0
 
 
 @pytest.mark.genesis(make_genesis(5))
@@ -214,7 +219,7 @@ async def test_guest_without_a_slot_pauses_until_it_has_one(
 ) -> None:
     await mesh.join(0, screening=model.screening)
     with monkeypatch.context() as patch:
-        patch.setattr(guest_slots, "MAX_NEW_KEYS", 0)
+        patch.setattr("spikemesh.public.aggregator.slots.MAX_NEW_KEYS", 0)
         guest = await start_guest(mesh, model, tmp_path)
         await mesh.clock.sleep(2.5 * ROUND_S)
         assert guest.worker.statistics().pause_reason.fields == {"obstacle": "full"}
@@ -234,43 +239,43 @@ async def test_stopped_guest_continues_its_unfinished_round(mesh: Mesh, model: Q
     resumed.trainer.updates = guest.trainer.updates
     await resumed.wait_for_credit(mesh)
     assert resumed.num_credited_steps >= guest.trainer.step and resumed.num_lost_steps == 0
-    assert resumed.node.ledger.outbox.newest.body.seq == 3
+    assert get_guest(resumed.node).outbox.newest.body.seq == 3
 
 
 @pytest.mark.parametrize("genesis", [make_genesis(5), make_genesis()], ids=["waiting", "training"])
 async def test_guest_starts_again_after_a_rollback(mesh: Mesh, model: QuadraticModel, tmp_path: Path) -> None:
-    sealer = await mesh.join(0, screening=model.screening)
+    founder = await mesh.join(0, screening=model.screening)
     guest = await start_guest(mesh, model, tmp_path)
     await mesh.clock.sleep(3.5 * ROUND_S)
-    await mesh.decide(Rollback(next(iter(sealer.ledger.records)).id))
+    await mesh.decide(Rollback(next(iter(founder.ledger.records)).id))
     await mesh.wait_until(lambda: guest.trainer.num_resets == 1, timeout_s=3)
     await guest.wait_for_credit(mesh)
-    assert guest.node.submitter.sent.num_unused == 0
+    assert get_guest(guest.node).sent.num_unused == 0
 
 
 async def test_guest_that_becomes_a_member_publishes_its_long_round(
     mesh: Mesh, model: QuadraticModel, tmp_path: Path
 ) -> None:
-    sealer = await mesh.join(0, screening=model.screening)
+    founder = await mesh.join(0, screening=model.screening)
     guest = await start_guest(mesh, model, tmp_path)
     await mesh.clock.sleep(1.5 * ROUND_S)
     assert guest.trainer.learner.round_tokens > ROUND_TOKENS
     await mesh.decide(AddSealer(guest.node.id))
     await mesh.clock.sleep(ROUND_S)
-    own = [record.body for record in sealer.ledger.records if record.body.signer == guest.node.id]
+    own = [record.body for record in founder.ledger.records if record.body.signer == guest.node.id]
     assert own[0].seq == 2 and len(own) > 3 and {update.num_tokens for update in own} == {ROUND_TOKENS}
 
 
 async def test_fast_card_trains_on_while_it_publishes_and_is_ready_in_time(
     mesh: Mesh, model: QuadraticModel, tmp_path: Path
 ) -> None:
-    """Publishing takes far more steps than a member's round has, and longer than the sealer's lead."""
+    """Publishing takes far more steps than a member's round has, and longer than the upload margin."""
     step_s = 0.1
     publishing_s = 0.9 * MAX_LAG * ROUND_S
-    sealer = await mesh.join(0, screening=model.screening)
+    founder = await mesh.join(0, screening=model.screening)
     node = await mesh.join(GUEST, invite=None)
     trainer = ToyTrainer(GUEST, model)
-    add = node.submitter.add
+    add = get_guest(node).deliver
 
     async def add_slowly(*update: object) -> None:
         await asyncio.sleep(publishing_s)
@@ -281,10 +286,10 @@ async def test_fast_card_trains_on_while_it_publishes_and_is_ready_in_time(
         hook.start()
         while mesh.clock.monotonic_s() < 6.1 * ROUND_S:
             assert not (hook.is_publishing and hook.is_too_far_ahead)
-            worker.rounds.guest.start_step()
+            hook.start_step()
             await asyncio.sleep(step_s)
             hook.after_step(trainer.train_step(hook.progress))
 
-    node.submitter.add = add_slowly
-    await Worker(node=node, loop=run_loop, folder=tmp_path).run()
-    assert len(list_aggregates(sealer)) == 5, "only the first update is late, because its publishing was not timed yet"
+    get_guest(node).deliver = add_slowly
+    await Worker(node=node, loop=run_loop, folder=tmp_path, policy=make_policy(node)).run()
+    assert len(list_aggregates(founder)) == 5, "only the first update is late, because its publishing was not timed yet"

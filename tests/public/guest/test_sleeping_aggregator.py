@@ -1,4 +1,4 @@
-"""Guests outlast a night without their only sealer, whenever in a round it disappears."""
+"""Guests outlast a night without their only aggregator, whenever in a round it disappears."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from testbed.simulator.guests import QuadraticModel
+from testbed.simulator.guests import QuadraticModel, get_guest, get_obstacle
 from tests.public.aggregator.test_aggregator import GUEST
 from tests.public.guest.test_rounds import ROUND_S, make_genesis, start_guest
 from tests.swarm.node.mesh import Mesh
@@ -34,18 +34,18 @@ async def test_guests_pause_for_a_night_and_resume_promptly(
         SuspendableTime(timers_run=True).suspend(NIGHT_S / 16)
         await mesh.clock.sleep(2 * ROUND_S)
     assert [guest.trainer.step for guest in guests] == steps
-    assert {guest.node.submitter.obstacle for guest in guests} == {"unreachable"}
+    assert {get_obstacle(guest.node) for guest in guests} == {"unreachable"}
 
     mesh.split()
     if is_killed:  # It knows no guest, so they have to find it.
         await mesh.join(0, screening=model.screening, is_connected=False)
         mesh._isolated.clear()
-    await mesh.wait_until(lambda: not any(guest.node.submitter.obstacle for guest in guests), timeout_s=20)
+    await mesh.wait_until(lambda: not any(get_obstacle(guest.node) for guest in guests), timeout_s=20)
     for _ in range(3):
         await asyncio.gather(*(guest.wait_for_credit(mesh) for guest in guests))
     for guest in guests:
         assert guest.num_lost_steps <= (2 * ROUND_S if is_killed else 0)
-        assert bool(guest.node.submitter.sent.num_unused) == bool(guest.num_lost_steps)
+        assert bool(get_guest(guest.node).sent.num_unused) == bool(guest.num_lost_steps)
 
 
 @pytest.mark.genesis(replace(make_genesis(), round_s=2.0))
@@ -58,4 +58,4 @@ async def test_guest_pauses_in_time_although_its_requests_take_many_rounds_to_fa
     await guest.wait_for_credit(mesh)
     mesh.split(0)
     await mesh.clock.sleep(2.3 * round_s)
-    assert guest.node.submitter.obstacle == "unreachable"
+    assert get_obstacle(guest.node) == "unreachable"

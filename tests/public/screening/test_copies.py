@@ -8,9 +8,9 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening import copies
 from spikemesh.public.screening.cohort import Submitted
-from spikemesh.swarm.codec import Rejection
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from tests.public.screening.toy import (
     ROUND_TOKENS,
@@ -43,7 +43,7 @@ def test_a_copy_is_not_used_and_earns_no_reputation(
 
     cohort = [*(originals if source == "same cohort" else []), run.submit(9, disguise(values)), run.submit(10)]
     assert run.close(cohort).rejections[-2:] == (Rejection.COPY, None)
-    assert make_key(9) not in run.sealer.guests
+    assert make_key(9) not in run.aggregator.guests
 
 
 def test_a_part_of_an_update_is_a_copy(run: ToyRun) -> None:
@@ -69,7 +69,7 @@ def test_an_author_keeps_its_reputation_if_a_copier_is_always_a_cohort_ahead(run
     assert run.get(0) == before
 
 
-def test_a_flood_does_not_make_a_sealer_forget_used_updates(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_flood_does_not_make_an_aggregator_forget_used_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "NUM_REMEMBERED", 8)
     run = ToyRun()
     original = run.submit(0)
@@ -130,11 +130,11 @@ def test_honest_updates_keep_their_weight_even_if_they_are_many_or_all_alike(
     assert get_sizes(run.close(run.submit_all(range(num_guests), signal=signal))) == [1] * num_guests
 
 
-def test_a_guest_that_changes_its_sealer_loses_nothing(run: ToyRun) -> None:
+def test_a_guest_that_changes_its_aggregator_loses_nothing(run: ToyRun) -> None:
     run.establish([0])
-    for sealer in [run.make_sealer(), run.sealer] * 2:
-        sealer.observe(run.aggregates[-1], is_own=False)
-        (entry,) = run.close([run.submit(0)], sealer).entries
+    for aggregator in [run.make_aggregator(), run.aggregator] * 2:
+        aggregator.observe(run.aggregates[-1], is_own=False)
+        (entry,) = run.close([run.submit(0)], aggregator).entries
         assert entry.is_established and entry.weight == 1 and entry.num_tokens == ROUND_TOKENS
 
 

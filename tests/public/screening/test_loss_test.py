@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from spikemesh.errors import SpikemeshError
+from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import Submitted
-from spikemesh.swarm.codec import Rejection
-from spikemesh.swarm.codec.signs import GROUP_SIZE
+from spikemesh.public.signs import GROUP_SIZE
 from spikemesh.utils.coordinates import LrMultiplier
 from tests.public.screening.toy import (
     GAINS,
@@ -52,7 +52,7 @@ def submit_safely(run: ToyRun, size: float = 1.0) -> list[Submitted]:
 def script_losses(run: ToyRun, *trials: Sequence[float]) -> None:
     """Have successive trials find these losses instead of 1. The last ones repeat."""
     losses = map(np.array, itertools.chain(trials, itertools.repeat(trials[-1])))
-    run.sealer = run.make_sealer(compare_losses=lambda _: [np.ones(4), *[next(losses)] * 2])
+    run.aggregator = run.make_aggregator(compare_losses=lambda _: [np.ones(4), *[next(losses)] * 2])
 
 
 @pytest.mark.parametrize("sizes", [[1], [1, 1], [1] * 8, [0.5, 1.5], [0.5, 0.5, 1, 1, 1.5]])
@@ -68,7 +68,7 @@ def test_an_honest_rise_of_the_loss_blames_nobody_and_stops_nothing(
         closed = run.close([run.submit(guest, run.train(size)) for guest, size in enumerate(sizes)])
         assert get_tokens(closed) == [ROUND_TOKENS] * len(sizes)
         assert 1 / 16 <= closed.step_length < 1
-    assert all(guest.is_established for guest in run.sealer.guests.values())
+    assert all(guest.is_established for guest in run.aggregator.guests.values())
 
 
 def test_a_key_that_overshoots_is_demoted_and_the_honest_work_counts(run: ToyRun) -> None:
@@ -79,7 +79,7 @@ def test_a_key_that_overshoots_is_demoted_and_the_honest_work_counts(run: ToyRun
         closed = run.close([*run.submit_all(range(2)), run.submit(2, run.train(size=1.5, signal=2))])
         assert closed.rejections[:2] == (None, None) and closed.step_length == 1
         assert closed.loss_change is not None and closed.loss_change < 0
-        assert not run.make_sealer().guests[make_key(2)].is_established
+        assert not run.make_aggregator().guests[make_key(2)].is_established
         rejections.append(closed.rejections[2])
     assert rejections[:3] == [Rejection.HARMFUL, Rejection.LOW_REPUTATION, Rejection.LOW_REPUTATION]
 
@@ -122,8 +122,10 @@ def test_suspects_are_sought_where_the_aggregate_or_its_step_does_more_harm(
     run: ToyRun, losses: list[float], fraction: float
 ) -> None:
     spy = mock.Mock(wraps=run.compute_gradient)
-    sealer = run.make_sealer(compute_gradient=spy, compare_losses=lambda _: [np.full(4, loss) for loss in losses])
-    run.close(run.submit_all(range(3)), sealer)
+    aggregator = run.make_aggregator(
+        compute_gradient=spy, compare_losses=lambda _: [np.full(4, loss) for loss in losses]
+    )
+    run.close(run.submit_all(range(3)), aggregator)
     (theta,) = spy.call_args_list[1].args
     assert np.mean(theta[:] != 0) == pytest.approx(fraction, abs=0.01)
 
@@ -138,7 +140,7 @@ def test_poison_that_cancels_out_only_in_the_whole_step_is_found(run: ToyRun) ->
 
 
 def test_a_key_is_not_suspected_by_its_changes_to_a_frozen_tensor(run: ToyRun) -> None:
-    run.sealer = run.make_sealer(lr_multipliers=[LrMultiplier(slice(0, GROUP_SIZE), 0.0)])
+    run.aggregator = run.make_aggregator(lr_multipliers=[LrMultiplier(slice(0, GROUP_SIZE), 0.0)])
     cohort = [submit_poison(run, 0, 4000), submit_poison(run, 1, 1000)]
     run.walls = [run.walls[0] + run.walls[1]]
     assert run.close(cohort).rejections == (None, Rejection.HARMFUL)
@@ -153,14 +155,14 @@ def test_a_new_key_is_suspected_by_its_scaled_update(run: ToyRun) -> None:
 
 
 def test_a_remainder_that_has_become_harmful_is_shortened(run: ToyRun) -> None:
-    run.sealer.remainder = 8 * get_values(submit_poison(run, 0, 20))
+    run.aggregator.remainder = 8 * get_values(submit_poison(run, 0, 20))
     closed = run.close(submit_safely(run))
     assert closed.rejections == (None, None) and closed.step_length < 1
 
 
 @pytest.mark.parametrize("gradient", [np.full(4096, np.nan, np.float32), SpikemeshError("diverged")])
 def test_the_largest_update_is_suspected_if_the_step_breaks_the_model(run: ToyRun, gradient: object) -> None:
-    run.sealer = run.make_sealer(compute_gradient=mock.Mock(side_effect=[-run.downhill, gradient]))
+    run.aggregator = run.make_aggregator(compute_gradient=mock.Mock(side_effect=[-run.downhill, gradient]))
     closed = run.close([*submit_safely(run), submit_poison(run, 0, 1000, size=2)])
     assert closed.rejections == (None, None, Rejection.HARMFUL)
 
@@ -194,7 +196,9 @@ def test_a_step_is_shortened_until_its_rise_is_small_or_may_be_chance(
 @pytest.mark.parametrize("loss", [-1000.0, 1000.0])
 def test_a_rise_is_relative_to_the_magnitude_of_the_loss(run: ToyRun, loss: float) -> None:
     trials = [[np.full(4, loss), *[np.full(4, loss + rise)] * 2] for rise in (3, 1)]
-    assert run.close([run.submit(0)], run.make_sealer(compare_losses=mock.Mock(side_effect=trials))).step_length == 0.5
+    assert (
+        run.close([run.submit(0)], run.make_aggregator(compare_losses=mock.Mock(side_effect=trials))).step_length == 0.5
+    )
 
 
 @pytest.mark.parametrize("after", [[1.03] * 4, [1.0, np.nan, 1.0, 1.0], [np.inf] * 4])
@@ -205,5 +209,5 @@ def test_an_aggregate_is_withheld_without_blame_if_even_its_shortest_step_is_har
     run.establish(range(3))
     closed = run.close(run.submit_all(range(3)))
     assert closed.rejections == (Rejection.WITHHELD,) * 3
-    assert not closed.entries and run.sealer.remainder is None
-    assert all(guest.is_established for guest in run.sealer.guests.values())
+    assert not closed.entries and run.aggregator.remainder is None
+    assert all(guest.is_established for guest in run.aggregator.guests.values())

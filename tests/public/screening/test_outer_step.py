@@ -1,4 +1,4 @@
-"""Tests for a sealer's outer optimizer: orthogonalization and the remainder.
+"""Tests for an aggregator's outer optimizer: orthogonalization and the remainder.
 
 Shape letters: A is the number of parameters, and R and C are the rows and columns of a matrix.
 """

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import numpy as np
 import pytest
 
+from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening import outer_step
-from spikemesh.swarm.codec import Rejection
-from spikemesh.swarm.codec.signs import GROUP_SIZE
+from spikemesh.public.signs import GROUP_SIZE
 from tests.public.screening.toy import (
     GAINS,
     ROUND_TOKENS,
@@ -43,9 +43,9 @@ def test_new_keys_do_not_set_the_size_limit(run: ToyRun) -> None:
     assert get_sizes(run.close(run.submit_all([0]) + run.submit_all(range(1, 16), size=0.01)))[0] == 1
 
 
-def test_a_key_that_is_alone_at_its_sealer_is_limited_by_the_guests_of_others(run: ToyRun) -> None:
+def test_a_key_that_is_alone_at_its_aggregator_is_limited_by_the_guests_of_others(run: ToyRun) -> None:
     run.establish(range(3))
-    assert get_sizes(run.close(run.submit_all([0], size=64), run.make_sealer())) == [1.5]
+    assert get_sizes(run.close(run.submit_all([0], size=64), run.make_aggregator())) == [1.5]
 
 
 def test_those_who_stayed_count_in_full_when_the_budget_is_raised(run: ToyRun) -> None:
@@ -84,13 +84,13 @@ def test_keys_have_a_bounded_effect_on_the_orthogonalized_step(attackers: Sequen
 
 
 @pytest.mark.parametrize(
-    ("num_peers", "num_sealers", "total", "num_used"), [(9, 1, 4.5, 13), (9, 2, 2.25, 6), (1, 1, 1.5, 4)]
+    ("num_peers", "num_aggregators", "total", "num_used"), [(9, 1, 4.5, 13), (9, 2, 2.25, 6), (1, 1, 1.5, 4)]
 )
 def test_new_keys_share_a_limit_and_the_rest_are_told(
-    run: ToyRun, num_peers: int, num_sealers: int, total: float, num_used: int
+    run: ToyRun, num_peers: int, num_aggregators: int, total: float, num_used: int
 ) -> None:
     run.establish(range(num_peers))
-    closed = run.close(run.submit_all(range(num_peers + 20)), num_sealers=num_sealers)
+    closed = run.close(run.submit_all(range(num_peers + 20)), num_aggregators=num_aggregators)
     assert get_sizes(closed) == pytest.approx([1] * num_peers + [total / num_used] * num_used, rel=0.02)
     assert closed.rejections[num_peers:] == (None,) * num_used + (Rejection.NEW_KEY_LIMIT,) * (20 - num_used)
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import numpy as np
 import pytest
 
+from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening import reputations
-from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.crdt import AggregateEntry
 from tests.public.screening.toy import (
     PLATEAU_SIGNAL,
@@ -39,7 +39,7 @@ def test_a_flood_of_useless_keys_does_not_pass_for_a_plateau(run: ToyRun, signal
         assert count_used(closed.rejections[:num_honest]) == num_honest
         num_used += count_used(closed.rejections[num_honest:])
     assert num_used <= 0.02 * 5 * 40
-    assert sum(guest.is_established for guest in run.sealer.guests.values()) == num_honest
+    assert sum(guest.is_established for guest in run.aggregator.guests.values()) == num_honest
 
 
 def test_a_key_with_a_lower_reputation_has_a_lower_size_limit(run: ToyRun) -> None:
@@ -74,11 +74,11 @@ def test_newcomers_on_a_plateau_count_in_full_within_four_rounds() -> None:
     assert train_on_plateau(run, range(100, 108), num_rounds=8) >= 0.95
 
 
-def test_a_restarted_sealer_uses_and_establishes_newcomers_on_a_plateau() -> None:
+def test_a_restarted_aggregator_uses_and_establishes_newcomers_on_a_plateau() -> None:
     run = reach_plateau(range(8))
-    run.sealer = run.make_sealer()
-    run.sealer.skip_round()
-    run.sealer.skip_round()
+    run.aggregator = run.make_aggregator()
+    run.aggregator.skip_round()
+    run.aggregator.skip_round()
     assert train_on_plateau(run, range(100, 108), num_rounds=2) >= 0.9
     train_on_plateau(run, range(100, 108), num_rounds=2)
     assert any(run.get(guest).is_established for guest in range(100, 108))
@@ -134,7 +134,7 @@ def test_only_so_many_keys_are_established_per_hour(monkeypatch: pytest.MonkeyPa
 
     def count_established_after(after_s: float) -> int:
         run.close(run.submit_all(range(12)), after_s=after_s)
-        return sum(guest.is_established for guest in run.sealer.guests.values())
+        return sum(guest.is_established for guest in run.aggregator.guests.values())
 
     assert [count_established_after(0.0) for _ in range(4)][1:] == [0, burst, burst]
     assert count_established_after(180.0) == burst + 3
@@ -147,12 +147,12 @@ def test_an_honest_newcomer_is_established_during_a_flood_of_noise(run: ToyRun) 
     assert [entry.key for entry in closed.entries] == [*map(make_key, [*ESTABLISHED, 99])]
 
 
-def test_a_key_that_turns_hostile_loses_its_status_quickly_and_for_all_sealers(run: ToyRun) -> None:
+def test_a_key_that_turns_hostile_loses_its_status_quickly_and_for_all_aggregators(run: ToyRun) -> None:
     run.establish(range(3))
     for _ in range(3):
         closed = run.close([run.submit(0, -run.train()), *run.submit_all([1, 2])])
         assert closed.rejections == (Rejection.LOW_REPUTATION, None, None)
-    guests = run.make_sealer().guests
+    guests = run.make_aggregator().guests
     assert [guests[make_key(guest)].is_established for guest in range(3)] == [False, True, True]
 
 
@@ -164,12 +164,12 @@ def test_keys_that_turn_to_noise_lose_their_status_even_if_they_are_half_of_all(
     assert [run.get(guest).is_established for guest in range(2 * num_each)] == [False] * num_each + [True] * num_each
 
 
-def test_a_key_that_turns_to_noise_loses_its_status_even_if_it_is_alone_at_its_sealer(run: ToyRun) -> None:
+def test_a_key_that_turns_to_noise_loses_its_status_even_if_it_is_alone_at_its_aggregator(run: ToyRun) -> None:
     run.establish(range(2))
-    other = run.make_sealer()
+    other = run.make_aggregator()
     for _ in range(6):
         if run.close(run.submit_all([1]), other).entries:
-            run.sealer.observe(run.aggregates[-1], is_own=False)
+            run.aggregator.observe(run.aggregates[-1], is_own=False)
         run.close(run.submit_all([0], signal=0))
     assert [run.get(guest).is_established for guest in range(2)] == [False, True]
 
@@ -178,20 +178,20 @@ def test_keys_that_all_turn_hostile_together_lose_their_status(run: ToyRun) -> N
     run.establish(ESTABLISHED)
     for _ in range(4):
         run.close([run.submit(guest, -run.train()) for guest in ESTABLISHED])
-    assert not any(guest.is_established for guest in run.sealer.guests.values())
+    assert not any(guest.is_established for guest in run.aggregator.guests.values())
 
 
-def test_another_sealer_recovers_the_reputations_from_the_aggregates(run: ToyRun) -> None:
+def test_another_aggregator_recovers_the_reputations_from_the_aggregates(run: ToyRun) -> None:
     run.establish(range(4))
     run.close([run.submit(4, name="newcomer")])
-    assert run.make_sealer().guests == run.sealer.guests
+    assert run.make_aggregator().guests == run.aggregator.guests
 
 
 def test_an_old_aggregate_does_not_restore_a_lost_status(run: ToyRun) -> None:
     run.establish([0])
     for _ in range(4):
         run.close([run.submit(0, -run.train(), seq=1)])
-    run.sealer.observe(run.aggregates[-1], is_own=True)
+    run.aggregator.observe(run.aggregates[-1], is_own=True)
     assert not run.get(0).is_established
 
 
@@ -199,9 +199,9 @@ def test_a_flood_fills_no_table_and_displaces_no_established_key(monkeypatch: py
     monkeypatch.setattr(reputations, "MAX_KEYS", 16)
     run = ToyRun()
     run.establish(ESTABLISHED)
-    snapshot = run.sealer.guests
+    snapshot = run.aggregator.guests
     run.close(run.submit_all(range(100, 150), signal=-1))
-    assert len(run.sealer.guests) == len(ESTABLISHED) + 16
+    assert len(run.aggregator.guests) == len(ESTABLISHED) + 16
     assert all(run.get(guest).is_established for guest in ESTABLISHED)
     assert len(snapshot) == len(ESTABLISHED)
 
@@ -211,11 +211,11 @@ def test_the_keys_that_were_silent_the_longest_are_forgotten(monkeypatch: pytest
     run = ToyRun()
     for guest in (0, 1, 0, 2):
         run.establish([guest])
-    assert run.sealer.guests.keys() == run.make_sealer().guests.keys() == {make_key(0), make_key(2)}
+    assert run.aggregator.guests.keys() == run.make_aggregator().guests.keys() == {make_key(0), make_key(2)}
 
 
 def test_an_aggregate_cannot_give_a_reputation_beyond_any_score(run: ToyRun) -> None:
     entry = AggregateEntry(key=make_key(0), seq=1, round=1, num_updates=1, num_tokens=1, reputation=1e300)
-    snapshot = run.sealer.guests
-    run.sealer.observe(make_update(b"sealer", aggregate=(entry,)), is_own=False)
+    snapshot = run.aggregator.guests
+    run.aggregator.observe(make_update(b"aggregator", aggregate=(entry,)), is_own=False)
     assert run.get(0).reputation == 10 and not snapshot

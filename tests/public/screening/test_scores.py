@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from spikemesh.swarm.codec import Rejection
+from spikemesh.public.protocol import Rejection
 from spikemesh.utils.coordinates import LrMultiplier
 from tests.public.screening.toy import (
     GAINS,
@@ -17,7 +17,7 @@ from tests.public.screening.toy import (
 
 
 def test_changes_to_a_frozen_tensor_earn_no_reputation(run: ToyRun) -> None:
-    run.sealer = run.make_sealer(lr_multipliers=[LrMultiplier(GAINS, 0.0)])
+    run.aggregator = run.make_aggregator(lr_multipliers=[LrMultiplier(GAINS, 0.0)])
     changes = run.train()
     changes[GAINS.stop :] = 0
     assert run.close([run.submit(0, changes), run.submit(1)]).rejections == (Rejection.LOW_REPUTATION, None)
@@ -32,7 +32,7 @@ def test_a_few_huge_gradients_do_not_decide_a_score(run: ToyRun) -> None:
 
 def test_earlier_gradients_count_whatever_their_scale_and_then_fade(run: ToyRun) -> None:
     gradients = [-run.downhill] + [1000 * run.draw_noise() for _ in range(12)]
-    run.sealer = run.make_sealer(compute_gradient=mock.Mock(side_effect=gradients))
+    run.aggregator = run.make_aggregator(compute_gradient=mock.Mock(side_effect=gradients))
     for guest in range(13):
         run.close(run.submit_all([guest], signal=0.5))
     assert run.get(1).reputation > 8 and run.get(12).reputation < 3

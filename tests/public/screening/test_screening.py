@@ -15,12 +15,13 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from spikemesh.errors import DataUnavailable, SpikemeshError
+from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening import outer_step
 from spikemesh.public.screening.cohort import Submitted
 from spikemesh.public.screening.screening import ClosedCohort
-from spikemesh.swarm.codec import Rejection, WeightsWithDelta, open_delta, sign_record
+from spikemesh.public.signs import STRIDES
+from spikemesh.swarm.codec import WeightsWithDelta, open_delta, sign_record
 from spikemesh.swarm.codec.records import MAX_TOKENS
-from spikemesh.swarm.codec.signs import STRIDES
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, vector
 from spikemesh.utils.files import scratch
 from tests.public.screening.toy import (
@@ -45,16 +46,16 @@ def find_factors(run: ToyRun, cohort: Sequence[Submitted], **options: Any) -> np
 
 
 def count_workers(run: ToyRun, guests: Sequence[int], **options: Any) -> int:
-    """Close a cohort of honest `guests`, and return the number by which the sealer divides their sum."""
+    """Close a cohort of honest `guests`, and return the number by which the aggregator divides their sum."""
     return round(1 / find_factors(run, run.submit_all(guests), **options).max())
 
 
-@pytest.mark.parametrize(("num_guests", "num_sealers", "expected"), [(1, 1, 0.45), (5, 2, 0.225), (40, 8, 0.15)])
+@pytest.mark.parametrize(("num_guests", "num_aggregators", "expected"), [(1, 1, 0.45), (5, 2, 0.225), (40, 8, 0.15)])
 def test_an_aggregate_has_a_fixed_size_and_takes_one_gradient_whatever_the_cohort(
-    run: ToyRun, num_guests: int, num_sealers: int, expected: float
+    run: ToyRun, num_guests: int, num_aggregators: int, expected: float
 ) -> None:
     for _ in range(3):
-        closed = run.close(run.submit_all(range(num_guests)), num_sealers=num_sealers)
+        closed = run.close(run.submit_all(range(num_guests)), num_aggregators=num_aggregators)
         assert count_used(closed.rejections) == num_guests
         fraction = np.count_nonzero(to_dense(closed.delta, len(run.theta))) / len(run.theta)
         assert fraction == pytest.approx(expected, abs=0.001)
@@ -109,26 +110,26 @@ def test_an_update_beyond_the_budget_is_not_in_the_step(run: ToyRun) -> None:
 
 
 @pytest.mark.parametrize("num_idle_rounds", [0, 3])
-def test_the_first_aggregate_assumes_that_each_sealer_has_as_many_guests(run: ToyRun, num_idle_rounds: int) -> None:
+def test_the_first_aggregate_assumes_that_each_aggregator_has_as_many_guests(run: ToyRun, num_idle_rounds: int) -> None:
     for _ in range(num_idle_rounds):
-        run.sealer.skip_round()
-    assert [count_workers(run, range(4), num_sealers=3) for _ in range(2)] == [12, 4]
+        run.aggregator.skip_round()
+    assert [count_workers(run, range(4), num_aggregators=3) for _ in range(2)] == [12, 4]
 
 
-def test_members_and_the_guests_of_other_sealers_count_until_they_have_missed_two_rounds(run: ToyRun) -> None:
-    run.close(run.submit_all(range(10, 15)), run.make_sealer())
-    run.sealer.observe(run.aggregates[-1], is_own=False)
+def test_members_and_the_guests_of_other_aggregators_count_until_they_have_missed_two_rounds(run: ToyRun) -> None:
+    run.close(run.submit_all(range(10, 15)), run.make_aggregator())
+    run.aggregator.observe(run.aggregates[-1], is_own=False)
     assert count_workers(run, range(2), num_members=3) == 2 + 5 + 3
     assert [count_workers(run, range(2), num_members=1) for _ in range(2)] == [2 + 5 + 3, 2 + 1]
 
 
-def test_a_sealer_without_guests_forgets_workers_too(run: ToyRun) -> None:
+def test_an_aggregator_without_guests_forgets_workers_too(run: ToyRun) -> None:
     run.close(run.submit_all(range(2)), num_members=5)
-    run.sealer.skip_round()
+    run.aggregator.skip_round()
     assert count_workers(run, range(2)) == 2
 
 
-def test_a_guest_that_has_left_this_sealer_stops_counting_at_once(run: ToyRun) -> None:
+def test_a_guest_that_has_left_this_aggregator_stops_counting_at_once(run: ToyRun) -> None:
     assert [count_workers(run, range(num_guests)) for num_guests in (6, 2)] == [6, 2]
 
 
@@ -138,9 +139,9 @@ def test_rejected_keys_do_not_dilute_the_others(run: ToyRun) -> None:
     assert find_factors(run, cohort) == pytest.approx([1 / 2] * 2 + [0] * 4, abs=1e-4)
 
 
-def test_a_guest_that_has_changed_its_sealer_counts_once(run: ToyRun) -> None:
+def test_a_guest_that_has_changed_its_aggregator_counts_once(run: ToyRun) -> None:
     run.close(run.submit_all(range(3)))
-    run.sealer = run.make_sealer()
+    run.aggregator = run.make_aggregator()
     assert count_workers(run, range(2)) == 3
 
 
@@ -149,17 +150,17 @@ def test_tiny_updates_do_not_dilute_the_others(run: ToyRun) -> None:
     assert find_factors(run, cohort)[:4] == pytest.approx([1 / 4] * 4, rel=0.01)
 
 
-def test_a_guest_of_another_sealer_counts_with_its_clipped_size(run: ToyRun) -> None:
+def test_a_guest_of_another_aggregator_counts_with_its_clipped_size(run: ToyRun) -> None:
     run.close(run.submit_all(range(10, 15)) + run.submit_all([15], size=64))
-    run.sealer = run.make_sealer()
+    run.aggregator = run.make_aggregator()
     assert count_workers(run, range(2)) == 8
 
 
-def test_a_demoted_guest_of_another_sealer_does_not_count(run: ToyRun) -> None:
+def test_a_demoted_guest_of_another_aggregator_does_not_count(run: ToyRun) -> None:
     run.establish([10, 11])
     for _ in range(2):
         run.close(run.submit_all([10]) + run.submit_all([11], signal=-1))
-    run.sealer = run.make_sealer()
+    run.aggregator = run.make_aggregator()
     assert count_workers(run, [0]) == 2
 
 
@@ -210,7 +211,7 @@ def test_any_valid_updates_give_an_aggregate_that_can_be_signed(
         closed = run.close(cohort, progress=progress, num_members=1)
         used = {make_key(guest) for guest, why in zip(updates, closed.rejections, strict=True) if why is None}
         assert used == {entry.key for entry in closed.entries if entry.num_updates}
-        assert all(math.isfinite(guest.reputation) for guest in run.sealer.guests.values())
+        assert all(math.isfinite(guest.reputation) for guest in run.aggregator.guests.values())
         if closed.entries:
             sign_aggregate(closed)
 
@@ -246,7 +247,7 @@ def test_only_the_remainder_carries_earlier_cohorts_into_an_aggregate(is_cleared
         cohort = run.submit_all(range(4))
         run.close(run.submit_all(first_guests))
         if is_cleared:
-            run.sealer.clear_remainder()
+            run.aggregator.clear_remainder()
         return bytes(run.close(cohort).delta)
 
     assert (compute_second_aggregate(range(10, 12)) == compute_second_aggregate(range(20, 25))) == is_cleared
@@ -264,16 +265,16 @@ def test_a_failed_measurement_changes_nothing(name: str, fail: mock.Mock) -> Non
     def compute_aggregates(num_outages: int) -> list[object]:
         run = ToyRun()
         function = mock.Mock(wraps=getattr(run, name))
-        run.sealer = run.make_sealer(**{name: function})
+        run.aggregator = run.make_aggregator(**{name: function})
         aggregates: list[object] = []
         for num_members in (0, 5, 0, 0):
             cohort = run.submit_all(range(4))
             function.side_effect = fail
             for _ in range(num_outages):
                 with pytest.raises(SpikemeshError):
-                    run.close(cohort, num_sealers=3, after_s=0)
+                    run.close(cohort, num_aggregators=3, after_s=0)
             function.side_effect = None
-            closed = run.close(cohort, num_members=num_members, num_sealers=3)
+            closed = run.close(cohort, num_members=num_members, num_aggregators=3)
             aggregates.append((bytes(closed.delta), closed.entries))
         return aggregates
 
@@ -283,12 +284,12 @@ def test_a_failed_measurement_changes_nothing(name: str, fail: mock.Mock) -> Non
 def test_the_result_does_not_depend_on_tiles_or_files(monkeypatch: pytest.MonkeyPatch) -> None:
     def compute_outcome() -> tuple[np.ndarray, np.ndarray, object]:
         run = ToyRun(size=2 * CHUNK_COORDINATES + 1600)
-        run.sealer = run.make_sealer(lr_multipliers=[LrMultiplier(slice(1000, CHUNK_COORDINATES + 5), 2.0)])
+        run.aggregator = run.make_aggregator(lr_multipliers=[LrMultiplier(slice(1000, CHUNK_COORDINATES + 5), 2.0)])
         start = run.theta
         for _ in range(2):
             closed = run.close([*run.submit_all(range(3)), run.submit(3, stride=4), run.submit(4, -run.train())])
-        assert run.sealer.remainder is not None
-        return run.theta - start + run.sealer.remainder[:], run.theta - start, closed.rejections
+        assert run.aggregator.remainder is not None
+        return run.theta - start + run.aggregator.remainder[:], run.theta - start, closed.rejections
 
     expected = compute_outcome()
     monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", 1000)
@@ -319,11 +320,13 @@ def test_memory_grows_with_neither_the_cohort_nor_the_model(monkeypatch: pytest.
     def measure_peak_bytes(num_chunks: int, num_guests: int) -> int:
         run = ToyRun(size=num_chunks * CHUNK_COORDINATES)
         gradient = -run.downhill
-        sealer = run.make_sealer(compute_gradient=lambda _: gradient, compare_losses=lambda _: [np.ones(2)] * 3)
+        aggregator = run.make_aggregator(compute_gradient=lambda _: gradient, compare_losses=lambda _: [np.ones(2)] * 3)
         cohort = run.submit_all(range(num_guests))
         tracemalloc.start()
         try:
-            closed = sealer.close_cohort(cohort, run.theta, num_sealers=1, now_s=0, progress=0, max_tokens=math.inf)
+            closed = aggregator.close_cohort(
+                cohort, run.theta, num_aggregators=1, now_s=0, progress=0, max_tokens=math.inf
+            )
             assert count_used(closed.rejections) == num_guests
             return tracemalloc.get_traced_memory()[1]
         finally:

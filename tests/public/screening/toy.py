@@ -1,4 +1,4 @@
-"""A sealer and its guests on a quadratic loss, with the real screening and codec.
+"""An aggregator and its guests on a quadratic loss, with the real screening and codec.
 
 Shape letters: A is the number of parameters.
 """
@@ -13,10 +13,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import Submitted
 from spikemesh.public.screening.model import Losses, ScreeningModel
 from spikemesh.public.screening.screening import ClosedCohort, Screening
-from spikemesh.swarm.codec import WEIGHT_ONE, Rejection, Selection, SignDelta, WeightsWithDelta, open_delta
+from spikemesh.public.signs import Selection, SignDelta
+from spikemesh.swarm.codec import WEIGHT_ONE, WeightsWithDelta, open_delta
 from spikemesh.swarm.crdt import AggregateEntry, Update
 from spikemesh.utils.coordinates import TensorSpec, Vector
 from spikemesh.utils.files.scratch import Blob
@@ -69,8 +71,8 @@ class ToyRun:
         downhill: The negative gradient [A] at the merged weights.
         curvature: The weight of a step's squared size in the loss.
         walls: Further directions [A] in which the loss is curved. A step's squared projection on each adds to it.
-        aggregates: The updates that all sealers have published.
-        calls: How often the sealers have called each function of the model.
+        aggregates: The updates that all aggregators have published.
+        calls: How often the aggregators have called each function of the model.
     """
 
     def __init__(self, size: int = 4096, seed: int = 0) -> None:
@@ -87,10 +89,10 @@ class ToyRun:
         self.calls = Counter[str]()
         self.now_s = 0.0
         self._seqs = Counter[int]()
-        self.sealer = self.make_sealer()
+        self.aggregator = self.make_aggregator()
 
-    def make_sealer(self, **functions: Any) -> Screening:
-        """Start a sealer that has seen all aggregates as another's. `functions` replace fields of its `ScreeningModel`."""
+    def make_aggregator(self, **functions: Any) -> Screening:
+        """Start an aggregator that has seen all aggregates as another's. `functions` replace fields of its `ScreeningModel`."""
         fields: dict[str, Any] = {
             "compute_gradient": self.compute_gradient,
             "compare_losses": self.compare_losses,
@@ -98,10 +100,10 @@ class ToyRun:
             "round_tokens": ROUND_TOKENS,
         }
         model = ScreeningModel(**fields | functions)
-        sealer = Screening(model, tensors=self.tensors, fixed_point_exponent=EXPONENT, rng=np.random.default_rng(1))
+        aggregator = Screening(model, tensors=self.tensors, fixed_point_exponent=EXPONENT, rng=np.random.default_rng(1))
         for aggregate in self.aggregates:
-            sealer.observe(aggregate, is_own=False)
-        return sealer
+            aggregator.observe(aggregate, is_own=False)
+        return aggregator
 
     def compute_gradient(self, theta: Vector) -> Floats:
         """Return a multiple of the gradient [A]."""
@@ -142,39 +144,44 @@ class ToyRun:
     def close(
         self,
         cohort: Sequence[Submitted],
-        sealer: Screening | None = None,
+        aggregator: Screening | None = None,
         *,
         num_members: int = 0,
-        num_sealers: int = 1,
+        num_aggregators: int = 1,
         progress: float = 0.0,
         max_tokens: float = math.inf,
         after_s: float = ROUND_S,
     ) -> ClosedCohort:
-        """Have a sealer close `cohort`, and publish its aggregate. Only that sealer observes the aggregate.
+        """Have an aggregator close `cohort`, and publish its aggregate. Only that aggregator observes the aggregate.
 
         Args:
             num_members: How many members have published an update during this round.
         """
-        sealer = sealer or self.sealer
+        aggregator = aggregator or self.aggregator
         self.now_s += after_s
         for index in range(num_members):
-            sealer.observe(make_update(b"member %d" % index), is_own=False)
-        closed = sealer.close_cohort(
-            cohort, self.theta, num_sealers=num_sealers, now_s=self.now_s, progress=progress, max_tokens=max_tokens
+            aggregator.observe(make_update(b"member %d" % index), is_own=False)
+        closed = aggregator.close_cohort(
+            cohort,
+            self.theta,
+            num_aggregators=num_aggregators,
+            now_s=self.now_s,
+            progress=progress,
+            max_tokens=max_tokens,
         )
         if closed.entries:
             self.theta = self.theta + to_dense(closed.delta, len(self.theta))
-            update = make_update(make_key(id(sealer)), seq=len(self.aggregates) + 1, aggregate=closed.entries)
+            update = make_update(make_key(id(aggregator)), seq=len(self.aggregates) + 1, aggregate=closed.entries)
             self.aggregates.append(update)
-            sealer.observe(self.aggregates[-1], is_own=True)
+            aggregator.observe(self.aggregates[-1], is_own=True)
         return closed
 
     def find_step(self, cohort: Sequence[Submitted], **options: Any) -> Floats:
         """Close `cohort` without an earlier remainder, and return the whole outer step [A]."""
-        self.sealer.clear_remainder()
+        self.aggregator.clear_remainder()
         closed = self.close(cohort, **options)
-        assert self.sealer.remainder is not None
-        return to_dense(closed.delta, len(self.theta)) + self.sealer.remainder[:]
+        assert self.aggregator.remainder is not None
+        return to_dense(closed.delta, len(self.theta)) + self.aggregator.remainder[:]
 
     def establish(self, guests: Iterable[int]) -> None:
         """Have the `guests` train until they are established."""
@@ -184,7 +191,7 @@ class ToyRun:
         assert all(self.get(guest).is_established for guest in guests)
 
     def get(self, guest: int) -> AggregateEntry:
-        return self.sealer.guests[make_key(guest)]
+        return self.aggregator.guests[make_key(guest)]
 
 
 def count_used(rejections: Sequence[Rejection | None]) -> int:

@@ -12,8 +12,9 @@ from spikemesh.errors import InvalidData, StoreFull
 from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import load_preset
 from spikemesh.notices import Code
+from spikemesh.public.aggregator.disk import check_disk, estimate_scratch_bytes
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.costs.capacity import Footprint, check_aggregation, check_join
+from spikemesh.run.costs.capacity import Footprint, check_join
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import Settings
 from spikemesh.utils.units import format_bytes
@@ -89,7 +90,7 @@ def test_join_refuses_before_downloading(
     folder = founder.path.with_name("joiner")
     set_free_bytes(monkeypatch, free_bytes)
     monkeypatch.setattr("spikemesh.run.costs.capacity.available_memory_bytes", lambda: 1000)
-    monkeypatch.setattr("spikemesh.run.startup.load_or_fetch_initial_weights", pytest.fail)
+    monkeypatch.setattr("spikemesh.run.startup.fetch_if_missing", pytest.fail)
     places = "--bucket", folder.with_name("bucket"), "--folder", folder, "--bind", "127.0.0.1:0"
     code, _, err = run("join", ticket, *places, *(options or ("--data", text)))
     assert code == exit_code and message in err and not folder.exists()
@@ -122,10 +123,10 @@ def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch:
 
 def test_a_sealer_is_warned_if_its_batches_do_not_fit(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     follower = Footprint(TINY.num_parameters, TINY.topk_fraction)
-    needed_bytes = follower.estimate_folder_bytes(keep_gb=4) + follower.estimate_aggregation_bytes()
+    needed_bytes = follower.estimate_folder_bytes(keep_gb=4) + estimate_scratch_bytes(follower)
     for free_bytes, is_warned in ((needed_bytes, False), (needed_bytes - 1, True)):
         set_free_bytes(monkeypatch, free_bytes)
-        warning = check_aggregation(founder.path.with_name("new"), founder.read_genesis(), config=NodeConfig())
+        warning = check_disk(founder.path.with_name("new"), founder.read_genesis(), config=NodeConfig())
         assert (warning is not None) == is_warned
 
 

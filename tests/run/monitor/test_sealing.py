@@ -12,10 +12,10 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.notices import Code, Notice
-from spikemesh.public.status import AggregatorStatistics
 from spikemesh.run.monitor import health, sealing
 from spikemesh.run.monitor.announcer import Announcer
 from spikemesh.run.monitor.collect import collect_statistics
+from spikemesh.run.monitor.public_statistics import AggregatorStatistics
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealingStatistics
 from spikemesh.swarm.codec import sign_decision

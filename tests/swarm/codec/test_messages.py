@@ -17,10 +17,8 @@ from spikemesh.swarm.codec import (
     GetBlob,
     Hello,
     Message,
-    Outcome,
     PartHashes,
     PeerInfo,
-    Receipt,
     Refusal,
     Ticket,
     Welcome,
@@ -220,13 +218,6 @@ def test_extra_ticket_elements_are_refused() -> None:
         decode_ticket(PREFIX + text)
 
 
-@pytest.mark.parametrize("reason", ["", "COPY", "copy\n", "run this command"])
-def test_receipt_cannot_carry_the_sealers_own_text(reason: str) -> None:
-    sent = Receipt(state="queued", due_s=1.0, max_bytes=9, outcomes=(Outcome(1, reason), Outcome(2, None)))
-    with pytest.raises(InvalidData):
-        decode_message(encode_message(sent))
-
-
 @pytest.mark.parametrize(
     "peer", [PeerInfo(id=AUTHOR, addresses=("x\x1b[2J",)), PeerInfo(id=AUTHOR, relay_url="file:x")]
 )
@@ -235,7 +226,6 @@ def test_every_peer_in_a_message_is_validated(peer: PeerInfo) -> None:
         Hello(run_id=RUN_ID, address=peer),
         Welcome(peers=(PEER, peer)),
         Welcome(peers=(), address=peer),
-        Receipt(state="full", due_s=0.0, max_bytes=0, other_aggregators=(PEER, peer)),
     ):
         with pytest.raises(InvalidData, match="must be"):
             decode_message(encode_message(message))

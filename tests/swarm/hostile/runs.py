@@ -12,22 +12,22 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace
 
-from spikemesh.public.aggregator.slots import MIN_GRACE_S
-from spikemesh.public.limits import MAX_NEW_KEYS
+from spikemesh.public.limits import MAX_NEW_KEYS, MIN_GRACE_S
+from spikemesh.public.protocol import Receipt, Rejection, Submission, decode_receipt
 from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import (
     BlobPart,
+    ExtensionReply,
+    ExtensionRequest,
     GetBlob,
     Hello,
     Message,
     PeerInfo,
-    Receipt,
-    Rejection,
-    Submission,
     Welcome,
     decode_message,
     encode_message,
 )
+from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Proof, Record, SignedManifest, SyncMessage, Update, make_push
 from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.identity import Identity
@@ -198,24 +198,30 @@ class Attacker:
             message = make_push(node.ledger.replica, records)
             await self.send(0, node, replace(message, set_digest=bytes(32), accumulator_digest=bytes(32)))
 
-    async def submit(self, record: Record, sealer: Node | None = None) -> Receipt | None:
+    async def submit(self, record: Record, aggregator: Node | None = None) -> Receipt | None:
         """Submit an update once as a guest does, by default to the founder. Return its receipt, if there is one.
 
         If the attacker does not have the signer's key, it connects with its first one.
         """
-        sealer = sealer or self._run.admin
-        reply = await self.send(self._indices.get(record.body.signer, 0), sealer, Submission(record=record.wire))
-        return reply if isinstance(reply, Receipt) else None
+        aggregator = aggregator or self._run.admin
+        key = self._indices.get(record.body.signer, 0)
+        return await self.send_submission(key, aggregator, Submission(record=record.wire))
 
-    async def wait_for_outcomes(self, records: Sequence[Record], sealer: Node | None = None) -> list[Rejection | None]:
+    async def send_submission(self, key: int, node: Node, submission: Submission) -> Receipt | None:
+        reply = await self.send(key, node, ExtensionRequest(data=encode(submission)))
+        return decode_receipt(reply.data) if isinstance(reply, ExtensionReply) else None
+
+    async def wait_for_outcomes(
+        self, records: Sequence[Record], aggregator: Node | None = None
+    ) -> list[Rejection | None]:
         """Submit updates until each is judged, one at a time for each key. Return why each was not used."""
         outcomes: dict[Record, Rejection | None] = {}
-        # A key that stops asking keeps its slot for a while, so the sealer admits many keys in batches.
+        # A key that stops asking keeps its slot for a while, so the aggregator admits many keys only in turns.
         for _ in range(300 + int(MIN_GRACE_S) * (len(records) // MAX_NEW_KEYS)):
             first_open = {record.body.signer: record for record in reversed(records) if record not in outcomes}
             if not first_open:
                 return [outcomes[record] for record in records]
-            receipts = await asyncio.gather(*(self.submit(record, sealer) for record in first_open.values()))
+            receipts = await asyncio.gather(*(self.submit(record, aggregator) for record in first_open.values()))
             for record, receipt in zip(first_open.values(), receipts, strict=True):
                 if receipt is not None and receipt.state == "judged":
                     outcomes[record] = {outcome.seq: outcome.rejection for outcome in receipt.outcomes}[record.body.seq]

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.swarm.crdt.moderation import BanKey, Rollback
-from spikemesh.swarm.sync.service import DeferredHandler
 from testbed.simulator.cluster import NumpyTrainer
 from testbed.simulator.fixtures import make_delta, make_update, peer_id
 from testbed.simulator.memory_transport import MemoryTransport
@@ -32,7 +31,7 @@ async def test_replaying_the_archive_does_not_block_a_rollback(mesh: Mesh) -> No
     """If the replays counted, a rollback would need the oldest deltas, which the next honest updates push out."""
     admin = await mesh.join(0, budget_bytes=0)
     attacker = MemoryTransport(mesh.network, id=peer_id(1))
-    await attacker.start(DeferredHandler())  # It uploads nothing.
+    await attacker.open()  # It uploads nothing.
     for _ in range(4):
         await mesh.publish(0, 20)
         await mesh.seal()

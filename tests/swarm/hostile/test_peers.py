@@ -87,4 +87,4 @@ async def test_connected_outsiders_do_not_change_the_weighting(
     rounds = RoundManager(node=node, folder=tmp_path, get_pause_reason=lambda: None)
     rounds.start()
     await connect_sybils(cluster, node, num_sybils)
-    assert rounds.measure_participation() == (3, 0.0)
+    assert rounds.participation.end_round() == (3, 0.0)

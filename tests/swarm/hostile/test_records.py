@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 from itertools import count, product
 from pathlib import Path
@@ -12,10 +11,8 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import InvalidData, PeerRefused
-from spikemesh.run.bootstrap import load_or_fetch_initial_weights
-from spikemesh.swarm.clock import SystemClock
+from spikemesh.run.initial_weights import InitialWeights
 from spikemesh.swarm.codec import GenesisReply, GetGenesis, Refusal, TensorFileLayout, sign_record
-from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.sync.peers import THROTTLE_S
 from spikemesh.swarm.sync.rpc import call_peer
@@ -80,7 +77,7 @@ def test_initial_weights_of_the_wrong_size_are_not_downloaded(tmp_path: Path) ->
     forged = msgspec.structs.replace(GENESIS, init_bytes=3 << 30)
     pattern = rf"{3 << 30} bytes.* {expected}\. Nothing was downloaded"
     with Store.open(tmp_path) as store, pytest.raises(InvalidData, match=pattern):
-        asyncio.run(load_or_fetch_initial_weights(store, None, [], forged, None, EventBus(SystemClock())))  # type: ignore[arg-type]
+        InitialWeights(store, forged)
 
 
 @pytest.mark.on_disk

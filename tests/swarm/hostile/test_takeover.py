@@ -197,7 +197,7 @@ async def test_a5_many_keys_dilute_no_more_than_a_few_workers(attack: Attack, ro
     await attack.send([attack.attacker.sign(key, 2) for key in range(200)])
     await attack.assert_unharmed()
     assert run.count_aggregated() == (200 if role == "guest" else 0)
-    assert rounds.measure_participation() == (4 + MIN_COUNTED_NEW_GUESTS * (role == "guest"), 0.0)
+    assert rounds.participation.end_round() == (4 + MIN_COUNTED_NEW_GUESTS * (role == "guest"), 0.0)
 
 
 @pytest.mark.parametrize("role", NON_MEMBERS)

@@ -218,7 +218,10 @@ class Mesh(Cluster):
 
         async def serve_unless_withheld(peer_id: bytes, request: bytes) -> bytes:
             message = decode_message(request)
-            is_stored = isinstance(message, GetBlob) and node.ledger.store.blobs.has(message.hash)
+            store = node.ledger.store
+            is_stored = isinstance(message, GetBlob) and (
+                store.blobs.has(message.hash) or store.outbox.has(message.hash)
+            )
             if isinstance(message, GetBlob) and is_stored and not self._serves(message.hash):
                 return encode_message(Refusal(reason="missing", text="withheld"))
             return await serve(peer_id, request)

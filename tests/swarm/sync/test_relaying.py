@@ -12,21 +12,21 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import PeerRefused, PeerUnreachable
-from spikemesh.public.guest.outbox import Outbox
-from spikemesh.public.limits import compute_aggregate_fraction, estimate_delta_bytes
-from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, Message, Refusal, Selection
+from spikemesh.public.signs import Selection
+from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, Message, Refusal
+from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction, estimate_delta_bytes
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.relaying import compute_patience_s
 from spikemesh.swarm.sync.uploads import FIRST_ALLOWANCE_BYTES, MAX_DRAIN_S, NUM_PERMITS, TURN_S, Uploads
 from spikemesh.swarm.transport import list_evictable
 from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import GENESIS, make_update, peer_id
-from testbed.simulator.guests import PUBLIC_GENESIS
+from testbed.simulator.guests import PUBLIC_GENESIS, get_guest
 from testbed.simulator.hostile_guests import MISCONDUCTS, hold_permit, misbehave
 from testbed.simulator.public_swarm import (
+    NUM_AGGREGATORS,
     NUM_COORDINATES,
     NUM_PARAMETERS,
-    NUM_SEALERS,
     ROUND_S,
     PublicSwarm,
     scale_limits,
@@ -46,18 +46,17 @@ class Server:
     """The uploads of a node whose replies never finish. Peers are numbered."""
 
     def __init__(
-        self, *, established: Collection[int] = (), placed: Collection[int] = (), is_member: bool = True
+        self, *, established: Collection[int] = (), favored: Collection[int] = (), is_member: bool = True
     ) -> None:
         self.now_s = 0.0
         self.is_sending = True
         self.downloader = SimpleNamespace(num_downloaded_bytes=0)
         clock = SimpleNamespace(monotonic_s=lambda: self.now_s)
-        ledger = SimpleNamespace(outbox=Outbox())
-        context: Any = SimpleNamespace(clock=clock, downloader=self.downloader, is_member=is_member, ledger=ledger)
-        context.aggregator = SimpleNamespace(slot_holders=[peer.to_bytes(32) for peer in placed])
+        context: Any = SimpleNamespace(clock=clock, downloader=self.downloader, is_member=is_member)
         peers: Any = SimpleNamespace(is_established=lambda key: int.from_bytes(key) in established)
         transport: Any = SimpleNamespace(is_sending=lambda key: self.is_sending)
         self._uploads = Uploads(context, peers, transport)
+        self._uploads.favored_keys = [peer.to_bytes(32) for peer in favored]
 
     def admit(self, peer: int, num_bytes: int = PART_BYTES, *, is_urgent: bool = False) -> bool:
         return self._uploads.admit(peer.to_bytes(32), num_bytes, is_urgent=is_urgent)
@@ -81,8 +80,8 @@ def test_established_guest_displaces_strangers_but_not_the_reverse() -> None:
     assert not any(server.admit(peer) for peer in range(100))
 
 
-def test_newcomers_with_a_place_displace_strangers_and_the_oldest_keeps_its_permit() -> None:
-    server = Server(placed=range(100, 110))
+def test_newcomers_with_a_slot_displace_strangers_and_the_oldest_keeps_its_permit() -> None:
+    server = Server(favored=range(100, 110))
     assert all(server.admit(peer) for peer in (0, 1, 101, 102, 100))
     for junior in range(103, 110):
         server.now_s += 2 * TURN_S
@@ -126,12 +125,13 @@ async def test_own_update_is_always_sent_and_uses_up_the_allowance(
     guest = await cluster.start(1, invite=None)
     guest.ledger.store.blobs.put_verified(blake3(aggregate).digest(), aggregate)
     record, delta = make_update(1, 1, delta=b"x" * PART_BYTES, invite=None, run_id=cluster.run_id)
-    await guest.submitter.add(record, delta)
+    await get_guest(guest).deliver(record, delta)
 
     async def is_served(key: bytes, blob: bytes) -> bool:
         request = GetBlob(hash=blake3(blob).digest(), offset=0, length=len(blob))
         return isinstance(await guest.handler._answer(key, request), BlobPart)
 
+    assert not await is_served(peer_id(2), delta), "only an aggregator may read the outbox"
     assert await is_served(peer_id(2), aggregate)
     assert await is_served(cluster.genesis.founder, delta)
     assert not await is_served(peer_id(2), aggregate)
@@ -154,12 +154,12 @@ async def test_guests_with_slow_uplinks_send_less_and_count_in_every_round(monke
         for guest in slowest:
             swarm.network.transports[guest.node.id].upload_bytes_per_s = 0.5e6 / 8
         await asyncio.sleep(4 * ROUND_S)  # A first update misses its cohort, and three establish a key.
-        before = swarm.sealers[0].ledger.records.counts
+        before = swarm.aggregators[0].ledger.records.counts
         await asyncio.sleep(3 * ROUND_S)
-        after = swarm.sealers[0].ledger.records.counts
+        after = swarm.aggregators[0].ledger.records.counts
         assert {after[guest.node.id] - before[guest.node.id] for guest in swarm.guests} == {3}
         assert swarm.worst_lag_s < ROUND_S
-        sizes = [guest.node.ledger.outbox.newest.body.delta_bytes for guest in (slowest[0], slow, fast)]
+        sizes = [get_guest(guest.node).outbox.newest.body.delta_bytes for guest in (slowest[0], slow, fast)]
         assert sizes[0] < sizes[1] < sizes[2] == Selection().count_bytes(NUM_COORDINATES)
 
 
@@ -240,7 +240,7 @@ async def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -
         await swarm.add_guests(20)
         for misconduct in MISCONDUCTS:
             await swarm.start_node(prepare=misbehave(misconduct))
-        swarm.spawn(hold_permit(swarm, swarm.sealers[0].transport.address))
+        swarm.spawn(hold_permit(swarm, swarm.aggregators[0].transport.address))
         await asyncio.wait_for(swarm.seal_after_next_aggregate(), 3 * ROUND_S)
         assert await asyncio.wait_for(swarm.time_newcomer(), 3 * ROUND_S)
 
@@ -248,6 +248,6 @@ async def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -
         assert swarm.num_snapshots == 1
         transports = [swarm.network.transports[guest.node.id] for guest in swarm.guests]
         downloads = [transport.received_bytes["blob"] for transport in transports]
-        aggregate_bytes = estimate_delta_bytes(NUM_PARAMETERS, compute_aggregate_fraction(NUM_SEALERS))
+        aggregate_bytes = estimate_delta_bytes(NUM_PARAMETERS, compute_aggregate_fraction(NUM_AGGREGATORS))
         assert max(downloads) < 1.25 * swarm.num_aggregates * aggregate_bytes
         assert sum(transport.sent_bytes["blob"] for transport in transports) > sum(downloads) / 2

@@ -318,6 +318,6 @@ def test_join_refuses_a_model_that_does_not_fit_before_downloading_it(
     assert run("init", str(tmp_path / "founder"), "--preset", preset, "--bucket", bucket)[0] == 0
     ticket = run("ticket", str(tmp_path / "founder"))[1].strip()
     monkeypatch.setattr("spikemesh.lm.train.device.available_memory_bytes", lambda: 100_000)
-    monkeypatch.setattr("spikemesh.run.startup.load_or_fetch_initial_weights", pytest.fail)
+    monkeypatch.setattr("spikemesh.run.startup.fetch_if_missing", pytest.fail)
     code, _, err = run("join", ticket, "--bucket", bucket, "--folder", str(joiner), "--bind", "127.0.0.1:0")
     assert code == 1 and "but only 100 kB is available" in err and not joiner.exists()

@@ -104,9 +104,9 @@ def test_returning_reader_gets_whole_lines_and_learns_of_the_gap(monkeypatch: py
 
 HANGING_SHUTDOWN = """
 import time
-from spikemesh.swarm.node import Node
+from spikemesh.swarm.extension import Extension
 from spikemesh.ui.cli import shutdown
-Node.hand_over = lambda _: time.sleep(3600)
+Extension.hand_over = lambda _: time.sleep(3600)
 shutdown.MAX_SHUTDOWN_S = 0.1
 """
 
@@ -115,12 +115,12 @@ import asyncio
 from spikemesh.errors import StoreCorrupt
 from spikemesh.run import session, startup
 
-async def wait_for_peer(*_):
+async def wait_for_peer(*_, **__):
     print("waiting", flush=True)
     await asyncio.Event().wait()
 
 async def lose_weights(_):
-    startup.load_or_fetch_initial_weights = wait_for_peer
+    startup.fetch_if_missing = wait_for_peer
     raise StoreCorrupt("the initial weights are missing")
 
 session.NodeSession.wait_for_repair = lose_weights

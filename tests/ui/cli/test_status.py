@@ -15,8 +15,8 @@ import pytest
 
 from spikemesh.diloco.rounds.regressions import Regression
 from spikemesh.notices import Code, Notice
-from spikemesh.public.status import AggregatorStatistics, GuestStatistics, ScreenedGuest
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, ScreenedGuest
 from spikemesh.run.monitor.statistics import (
     BucketStatistics,
     DatasetStatistics,

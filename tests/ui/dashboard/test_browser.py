@@ -19,7 +19,7 @@ from playwright.sync_api import Locator, Page, expect
 
 import spikemesh
 from spikemesh.lm.registry import FAMILIES_VARIABLE
-from spikemesh.public.status import AggregatorStatistics, GuestStatistics
+from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics
 from spikemesh.run.monitor.statistics import SettingsChange, ValidationPoint, write_statistics
 from spikemesh.ui.dashboard import serve_dashboard, write_report
 from spikemesh.ui.demo.processes import LocalSwarm

@@ -201,7 +201,7 @@ class AttachedNode:
 
     def _is_too_far_ahead(self) -> bool:
         """Return whether the loop must wait for a job before it takes another step."""
-        return self._hook.is_too_far_ahead and not self._service.worker.rounds.is_blocked
+        return self._hook.is_too_far_ahead and not self._service.is_blocked
 
     def log(self, loss: float | Tensor | None, num_tokens: int) -> None:
         self._step_log.num_tokens += num_tokens
@@ -293,7 +293,7 @@ class AttachedNode:
             return not (is_publishing or has_unpublished_steps or was_cut_short)
 
         def has_timed_out() -> bool:
-            return self._service.worker.rounds.is_blocked and time.perf_counter() > end_s
+            return self._service.is_blocked and time.perf_counter() > end_s
 
         self._sync()
         self._wait_while(lambda: not (is_flushed() or has_timed_out()))

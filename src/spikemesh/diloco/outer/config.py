@@ -22,7 +22,7 @@ class OuterConfig(BaseConfig, frozen=True, kw_only=True):
         float,
         Meta(ge=0, le=ROUND_S_RANGE[1], description="Seconds in a guest's round. 0 chooses by traffic."),
     ] = 0.0
-    """The length that a run starts with. Nodes read the current one with `get_round_s`."""
+    """The length that a run starts with. `compute_round_s` returns the current one."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

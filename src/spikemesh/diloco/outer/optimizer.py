@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -29,7 +29,7 @@ import numpy.typing as npt
 from spikemesh.diloco.outer.config import OuterConfig
 from spikemesh.diloco.outer.file_vector import FileVector
 from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.diloco.outer.step import compute_guest_momentum, compute_momentum, compute_update_weight, keep_remainder_
+from spikemesh.diloco.outer.step import compute_momentum, compute_update_weight, keep_remainder_
 from spikemesh.errors import InvalidData, UpdateWithheld
 from spikemesh.swarm.codec import (
     DENSE,
@@ -38,16 +38,12 @@ from spikemesh.swarm.codec import (
     WEIGHT_ONE,
     LazyTensor,
     QuantizedDelta,
-    Selection,
-    SignDelta,
     StoredVector,
     TiledTopK,
     WeightsWithDelta,
     compress,
-    encode_signs,
     encode_tiles,
     open_delta,
-    select_groups,
     sum_squares,
 )
 from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, is_finite, iter_tiles, multiply_by_lr
@@ -55,6 +51,7 @@ from spikemesh.utils.files.scratch import Scratch
 
 Floats = npt.NDArray[np.float32]
 State = Mapping[str, Vector]
+Sent = TypeVar("Sent")
 StateSpec = Mapping[str, tuple[tuple[int, ...], type[np.generic]]]
 """The required shape and dtype of each array in a saved state."""
 
@@ -117,7 +114,7 @@ class OuterOptimizer:
         self.lr_multipliers = lr_multipliers
         self.fixed_point_exponent = fixed_point_exponent
         self._max_change_advice = max_change_advice
-        self._scratch_folder = scratch_folder
+        self.scratch_folder = scratch_folder
         self.merged: Floats
         self._merged_file: FileVector | None = None
         self._keep_merged(live[:] if merged is None else merged)
@@ -152,7 +149,7 @@ class OuterOptimizer:
 
     def _get_merged_file(self) -> FileVector:
         """Return the place for merged weights that are not an array. Each read would otherwise compute them again."""
-        self._merged_file = self._merged_file or FileVector(self.num_coordinates, self._scratch_folder)
+        self._merged_file = self._merged_file or FileVector(self.num_coordinates, self.scratch_folder)
         return self._merged_file
 
     def _check_shape(self, theta: Vector) -> None:
@@ -168,7 +165,7 @@ class OuterOptimizer:
         """Replace the live weights by `theta` [A] within a `with` block. Large ones wait on disk meanwhile."""
         self._check_shape(theta)
         dtype = self.live.dtype
-        stash = Scratch(dtype.itemsize * self.num_coordinates, self._scratch_folder)
+        stash = Scratch(dtype.itemsize * self.num_coordinates, self.scratch_folder)
         for span in iter_tiles(self.num_coordinates):
             stash.write(dtype.itemsize * span.start, self.live[span].data)
         try:
@@ -226,7 +223,7 @@ class OuterOptimizer:
         self._num_rounds += 1
         momentum = compute_momentum(fraction, num_workers, self._num_rounds)
         tiles = self._extract_tiles(top_k, fraction, momentum)
-        encoded = encode_tiles(tiles, size, self._scratch_folder, buffers)
+        encoded = encode_tiles(tiles, size, self.scratch_folder, buffers)
         return RoundResult(
             delta=encoded,
             weight=weight,
@@ -234,25 +231,37 @@ class OuterOptimizer:
             is_clipped=bool(largest_change > math.ldexp(MAX_SENT_VALUE, self.fixed_point_exponent)),
         )
 
-    def compute_guest_update(
-        self, num_workers: int, *, max_bytes: float = math.inf, max_change: float = math.inf, num_tokens: int = 0
-    ) -> RoundResult:
-        """Like `compute_update`, but send the signs of all changes, for a sealer to add up.
+    def end_round(self, max_change: float = math.inf) -> int:
+        """End a round whose changes the caller compresses itself, with `extract`. Return its number, from 1.
 
         Args:
-            max_bytes: The size that the guest's uplink allows. A smaller update leaves some changes for later rounds.
+            max_change: As for `compute_update`, which needs neither of these two methods.
+
+        Raises:
+            UpdateWithheld: If the changes are not finite or far out of scale. Call `reset` afterward.
         """
-        size = self.num_coordinates
         sum_of_squares = 0.0
         for span, local_update in self._iter_local_update():
             sum_of_squares += sum_squares(divide_by_lr(local_update, span, self.lr_multipliers))
-        self._check_scale(math.sqrt(sum_of_squares / size) - self._kept_change, max_change)
-
+        self._check_scale(math.sqrt(sum_of_squares / self.num_coordinates) - self._kept_change, max_change)
         self._num_rounds += 1
-        selection = select_groups(size, max_bytes, self._num_rounds)
-        tiles = self._extract_signs(selection, compute_guest_momentum(num_workers, self._num_rounds))
-        encoded = encode_signs(tiles, size, self._scratch_folder)
-        return RoundResult(delta=encoded, weight=WEIGHT_ONE, num_tokens=num_tokens)
+        return self._num_rounds
+
+    def extract(self, take: Callable[[Floats], Sent]) -> Iterator[Sent]:
+        """Move changes out of the live weights, one tile at a time. Yield what each tile sends.
+
+        Args:
+            take: Receives a tile of the local update, divided by the learning-rate multipliers. It overwrites that
+                array with the part that stays in the live weights, and returns the part that is sent.
+        """
+        sum_of_squares = 0.0
+        for span, local_update in self._iter_local_update():
+            relative = divide_by_lr(local_update, span, self.lr_multipliers)
+            sent = take(relative)
+            sum_of_squares += sum_squares(relative)
+            self.live[span] = self.merged[span] + multiply_by_lr(relative, span, self.lr_multipliers)
+            yield sent
+        self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
 
     def _iter_local_update(self) -> Iterator[tuple[slice, Floats]]:
         """Yield each tile's slice, and a new array with `live - merged` for it."""
@@ -269,18 +278,6 @@ class OuterOptimizer:
             keep_remainder_(local_update, sent.indices, sent.dequantize(self.fixed_point_exponent), momentum)
             sum_of_squares += sum_squares(divide_by_lr(local_update, span, self.lr_multipliers))
             self.live[span] = self.merged[span] + local_update
-            yield sent
-        self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
-
-    def _extract_signs(self, selection: Selection, momentum: float) -> Iterator[SignDelta]:
-        """Like `_extract_tiles`. A group shares one scale, so the changes are first divided by their learning rates."""
-        sum_of_squares = 0.0
-        for span, local_update in self._iter_local_update():
-            relative = divide_by_lr(local_update, span, self.lr_multipliers)
-            sent = SignDelta.from_values(relative, selection)
-            keep_remainder_(relative, slice(None), sent[:], momentum)
-            sum_of_squares += sum_squares(relative)
-            self.live[span] = self.merged[span] + multiply_by_lr(relative, span, self.lr_multipliers)
             yield sent
         self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
 

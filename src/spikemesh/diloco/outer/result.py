@@ -46,7 +46,7 @@ class RoundResult:
     """The compressed result of one round, ready to be published."""
 
     delta: Blob
-    """The encoded weight change (see `spikemesh.swarm.codec.delta`, or for a guest `spikemesh.swarm.codec.signs`)."""
+    """The weight change, in the format of the round's policy. A member's is that of `swarm.codec.delta`."""
     weight: int
     """The factor by which every node multiplies `delta` when merging it. The integer `WEIGHT_ONE` means 1.0."""
     num_tokens: int
@@ -55,6 +55,8 @@ class RoundResult:
     """The number of steps that the worker had taken in all when the round ended."""
     is_clipped: bool = False
     """Whether some changes exceeded the range of the fixed-point values, and were sent only in part."""
+    is_merged_directly: bool = True
+    """Whether nodes add `delta` to their weights as it is. Only then can the worker measure its effect on the loss."""
     loss_change: float | None = None
     """The held-out loss with the weighted delta minus the loss without it, or None if it was not measured."""
     disagrees: bool = False

@@ -5,8 +5,7 @@
     sent         = quantize(the top k values of local_update)
     local_update = UNSENT_DECAY * (local_update - sent) + momentum * sent
 
-Every node, including the sender, then adds `weight * sent` to its merged weights. A guest takes the same step, but
-sends the signs of all changes, and its sealer decides what is merged (see `spikemesh.public.screening.outer_step`).
+Every node, including the sender, then adds `weight * sent` to its merged weights.
 
 The step needs no extra state, because the new local update stays in the worker's model:
 
@@ -39,9 +38,6 @@ MOMENTUM_WARMUP_ROUNDS = 10
 """After n rounds, the momentum is at most n / (n + this)."""
 MAX_MOMENTUM = 0.75
 """About the momentum of 64 workers, the largest swarm whose loss has been measured."""
-MAX_GUEST_MOMENTUM = 0.6
-"""The same limit for a guest. With 32 guests, 0.7 gained nothing."""
-
 FULL_WEIGHT_ROUNDS = 5
 """An update counts fully unless the other workers have trained more than this many rounds during its round.
 
@@ -87,11 +83,6 @@ def compute_momentum(topk_fraction: float, num_workers: int, num_rounds: int) ->
     warmup = num_rounds / (num_rounds + MOMENTUM_WARMUP_ROUNDS)
     num_senders = estimate_senders(topk_fraction, num_workers)
     return min(1 - 1 / math.cbrt(num_senders), warmup, MAX_MOMENTUM)
-
-
-def compute_guest_momentum(num_workers: int, num_rounds: int) -> float:
-    """Compute the momentum of a guest. It also stands in for the guest's last update, until the aggregate has arrived."""
-    return min(compute_momentum(1.0, num_workers, num_rounds), MAX_GUEST_MOMENTUM)
 
 
 def keep_remainder_(

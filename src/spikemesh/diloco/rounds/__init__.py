@@ -1,8 +1,7 @@
 """The node's side of training: count rounds, hand out merged weights, and publish updates. This needs no torch.
 
 Start with `worker.Worker`, which serves one training loop with the other modules:
-    manager: Counts the rounds, and signs and publishes their updates.
-    guest: Decides when a guest's round ends.
+    manager: Says what the loop must do now, counts the rounds, and saves the training state.
     participation: Estimates how many workers train, and how far they are ahead.
     progress: Estimates how much of the budget the swarm has trained, for the learning rate.
     saved_state: The files that hold the training state.

@@ -1,9 +1,8 @@
-"""Manage a node's training rounds: count them, hand out the latest merged weights, and publish updates.
+"""Manage a node's training rounds: count them, hand out the latest merged weights, and save the training state.
 
-After a round, a member publishes a *record*, which is its signed update. A guest, which has no invite, instead submits
-the record to a sealer, which its node does in the background. `GuestTimer` says when. The `StepHook` of the
-training loop calls `start` once, `take_weights` whenever it wants the merged weights, and `measure_participation`,
-`save_next_state` and `publish` at the end of each round.
+`RoundManager.state` says what the training loop must do, and `RoundManager.policy` decides about its rounds. The loop's
+`StepHook` calls `start` once, and `take_weights` whenever it wants the merged weights. At the end of a round, it calls
+`save_next_state` and `make_update`, has the policy publish that update, and calls `count_update`.
 
 The coroutines here run in the node's event loop. The training loop awaits them one at a time through `Worker.call`,
 and calls the other methods directly. `theta` is the flat float32 vector of trainable parameters.
@@ -21,10 +20,8 @@ not published, and continues if the budget allows it again.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import math
 from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -32,18 +29,18 @@ from weakref import ref
 
 from blake3 import blake3
 
-from spikemesh.diloco.outer.result import Participation, RoundResult
-from spikemesh.diloco.rounds.participation import Activity, classify_guests, count_activity, estimate_participation
+from spikemesh.diloco.outer.result import RoundResult
+from spikemesh.diloco.policy import MemberRounds, RoundPolicy, Wait
+from spikemesh.diloco.rounds.participation import ParticipationMeter
 from spikemesh.diloco.rounds.saved_state import SavedStates, open_state
-from spikemesh.errors import BlobMissing, DuplicateKey, InvalidData, StoreCorrupt
+from spikemesh.errors import InvalidData
 from spikemesh.notices import Code, Notice
-from spikemesh.public.guest.rounds import DelayMeter, GuestTimer
 from spikemesh.run.folder import OPTIMIZER
 from spikemesh.run.pause import find_role_pause
-from spikemesh.swarm.codec import Tensors, sign_record
+from spikemesh.swarm.codec import Tensors
 from spikemesh.swarm.codec.records import MAX_ROUNDS
 from spikemesh.swarm.codec.tensors import are_finite
-from spikemesh.swarm.crdt import Record, RecordSet, Replica, Update
+from spikemesh.swarm.crdt import RecordSet, Replica, Update
 from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import Vector
@@ -53,18 +50,35 @@ from spikemesh.utils.files.os_errors import os_errors
 PAUSE_POLL_S = 1.0
 """Time between two checks of whether paused training may resume."""
 
-MIN_POLLS_PER_ROUND = 32
-"""A guest that waits for the end of a short round checks more often."""
-
-COPY_CHECK_UPDATES = 1024
-"""After each round, a node looks among this many newest updates for one by a copy of itself."""
-
 REBASE_COORDINATES_PER_S = 5_000_000
 """Within a round, two pickups of new merged weights are one second apart for every this many parameters.
 
 Each pickup (a *rebase*) reads the sum of all updates and rewrites all weights. In a large swarm, doing so after every
 update would leave no time for training.
 """
+
+
+class State(Enum):
+    """What the training loop must do now. If several of these apply, the first one does."""
+
+    STOPPING = auto()
+    """The node is stopping, so the loop saves its state and returns."""
+    FINISHED = auto()
+    """The run's budget is spent. After a rollback, the loop restarts first, so that it discards its state."""
+    BLOCKED = auto()
+    """The run takes no update of this node now, because of its role, a hold or a full disk budget."""
+    PAUSED = auto()
+    """The user has paused training."""
+    RESTARTING = auto()
+    """The run was rolled back, or the node's role needs another policy. The loop must start its round again."""
+    TRAINING = auto()
+
+
+class MergedWeights(NamedTuple):
+    """The merged weights, and whether the loop must continue from them without its local changes."""
+
+    theta: Vector
+    discards_changes: bool
 
 
 class Unpublished(NamedTuple):
@@ -85,6 +99,13 @@ class RoundManager:
     Args:
         folder: The node's folder. The optimizer state is saved in its `optimizer` subfolder.
         get_pause_reason: Returns the reason while training should pause, and None otherwise.
+        policy: Replaces `MemberRounds` for as long as it applies.
+
+    Attributes:
+        policy: The current policy. It changes only in `wait_until_ready`, and so never while a round is published.
+        records: The records whose deltas make up the weights that training last took.
+        num_completed: The number of rounds that this node has completed, including those of its earlier sessions.
+        pause_reason: Why the loop is waiting, or None if it is not.
     """
 
     def __init__(
@@ -93,41 +114,68 @@ class RoundManager:
         node: Node,
         folder: Path,
         get_pause_reason: Callable[[], Notice | None],
+        policy: RoundPolicy | None = None,
     ) -> None:
         self._node = node
         self._ledger = node.ledger
-        self._node_folder = folder.absolute()
-        self._folder = folder / OPTIMIZER
+        self._folder = folder.absolute()
         self._get_user_pause_reason = get_pause_reason
-        self.is_started = False
-        self.is_stopping = False
-        self.pause_reason: Notice | None = None
-        """Why training is paused, or None if it is not."""
-        self.records = node.ledger.records
-        """The records whose deltas make up the weights that training last took."""
-        self.num_completed = 0
-        """The number of rounds that this node has completed, including those of its earlier sessions."""
-        self.unpublished = Unpublished()
+        self._policies: list[RoundPolicy] = [MemberRounds(node)]  # The first one that applies is used.
+        if policy is not None:
+            self._policies.insert(0, policy)
+        self._is_started = False
+        self._is_stopping = False
+        self._waiting: asyncio.Future[None] | None = None
+        self._seq = 0  # The sequence number of this node's last update.
         self._last_replica: Callable[[], Replica | None] = lambda: None
         """The node's state when training last took it. The reference is weak, so old states are freed."""
         self._next_rebase_s = 0.0
-        self._waiting: asyncio.Future[None] | None = None
-        self._start_time_s = int(node.clock.time_s())
-        self._seq = 0  # The sequence number of this node's last update.
-        self._published: dict[bytes, int] = {}  # The sequence numbers of the newest records of this process, by id.
-        self._round_starts: tuple[Activity, Activity] = ({}, {})
-        """Each worker's number of updates at the start of the previous round and of the current round."""
-        self.guest = GuestTimer(node)
-        self.delay_meter = DelayMeter()
+
+        self.policy = self._choose_policy()
+        self.records = node.ledger.records
+        self.num_completed = 0
+        self.pause_reason: Notice | None = None
+        self.unpublished = Unpublished()
+        self.participation = ParticipationMeter(node)
+
+    @property
+    def state(self) -> State:
+        """What the loop must do now. Any thread may ask."""
+        return self._find_state()[0]
+
+    def _find_state(self) -> tuple[State, Notice | None]:
+        """Return the state, and the reason if training is blocked or paused."""
+        if self._is_stopping:
+            return State.STOPPING, None
+        must_restart = self._must_restart()
+        if self._is_budget_spent() and not must_restart:
+            return State.FINISHED, None
+        if reason := self._get_run_pause_reason():
+            return State.BLOCKED, reason
+        if reason := self._get_user_pause_reason():
+            return State.PAUSED, reason
+        if must_restart:
+            return State.RESTARTING, None
+        return State.TRAINING, None
+
+    def may_publish(self) -> bool:
+        """Return whether a complete round may end. Neither the user's pause nor a spent budget prevents that."""
+        return not (self._is_stopping or self._must_restart() or self._get_run_pause_reason())
+
+    def _must_restart(self) -> bool:
+        is_rolled_back = self._ledger.manifest.body.rollback_id != self.rollback_id
+        return is_rolled_back or self.policy is not self._choose_policy()
+
+    def _choose_policy(self) -> RoundPolicy:
+        return next(policy for policy in self._policies if policy.applies())
+
+    def _is_budget_spent(self) -> bool:
+        return self._ledger.records.is_budget_spent
 
     @property
     def round_tokens(self) -> int | None:
         """The tokens in a member's round, or None if the user's own loop decides."""
         return self._ledger.roster.settings.round_tokens
-
-    @property
-    def is_guest(self) -> bool:
-        return self._node.role == "guest"
 
     @property
     def rollback_id(self) -> int:
@@ -140,31 +188,6 @@ class RoundManager:
         return self._ledger.records
 
     @property
-    def is_finished(self) -> bool:
-        """Whether the run's budget is spent. After a rollback, training must first discard its state."""
-        return self._ledger.records.is_budget_spent and not self.is_rolled_back
-
-    @property
-    def is_rolled_back(self) -> bool:
-        """Whether the run was rolled back since training last took the merged weights."""
-        return self._ledger.manifest.body.rollback_id != self.rollback_id
-
-    @property
-    def is_interrupted(self) -> bool:
-        """Whether training must pause, stop, or start again after a rollback."""
-        return self.is_stopping or self.is_rolled_back or bool(self.get_pause_reason())
-
-    @property
-    def may_publish(self) -> bool:
-        """Whether a complete round may end now. A pause by the user does not hold its update back."""
-        return not (self.is_stopping or self.is_rolled_back or self._get_run_pause_reason())
-
-    @property
-    def is_blocked(self) -> bool:
-        """Whether training is finished or paused, instead of waiting for local work."""
-        return self.is_finished or bool(self.get_pause_reason())
-
-    @property
     def has_new_weights(self) -> bool:
         """Whether the merged weights have changed since training last took them."""
         return self._ledger.replica is not self._last_replica()
@@ -174,12 +197,8 @@ class RoundManager:
         """Whether training should take new merged weights in the middle of a round."""
         return self.has_new_weights and self._node.clock.monotonic_s() >= self._next_rebase_s
 
-    def get_pause_reason(self) -> Notice | None:
-        """Return why training cannot continue now, or None if it can."""
-        return self._get_run_pause_reason() or self._get_user_pause_reason()
-
     def _get_run_pause_reason(self) -> Notice | None:
-        reason = find_role_pause(self._node.role, self._node_folder, is_public=self._ledger.genesis.is_public)
+        reason = find_role_pause(self._node.role, self._folder, is_public=self._ledger.genesis.is_public)
         reason = reason or self._ledger.hold
         if reason is None and self._ledger.is_full:
             return Notice.warning(
@@ -189,15 +208,17 @@ class RoundManager:
             )
         return reason
 
-    def start(self) -> Vector:
-        """Find this node's last round, and return the merged weights."""
-        with os_errors("creating", self._folder):
-            make_folder(self._folder)
+    def start(self) -> Vector | None:
+        """Find this node's last round, and return the merged weights. Return None if a loop has started before."""
+        if self._is_started:
+            return None
+        with os_errors("creating", self._folder / OPTIMIZER):
+            make_folder(self._folder / OPTIMIZER)
         theta = self._materialize(self._ledger.replica)
         self._read_position()
         # The newest state may belong to an update that the run does not have, because it was dropped.
         self._seq = self._states.find_first(self._seq)
-        self.is_started = True
+        self._is_started = True
         return theta
 
     def restore_state(self, load_state: Callable[[Mapping[str, Vector]], None]) -> bool:
@@ -224,16 +245,16 @@ class RoundManager:
         latest = records.get_latest(own_id)
         self.num_completed = 0 if latest is None else latest.round
         self._seq = records.find_max_seq(own_id)
-        submitted = self._ledger.outbox.newest
-        if submitted is not None and submitted.body.signer == own_id and submitted.body.seq >= self._seq:
-            # A guest's newest updates may be in no aggregate, and their numbers must not be used again.
-            self._seq = submitted.body.seq
-            if submitted.body.rollback_id == self.rollback_id:
-                self.num_completed = submitted.body.round
-        activity = count_activity(records)
-        self._round_starts = (activity, activity)
+        for policy in self._policies:
+            # These updates may be in no record, and their numbers must not be used again.
+            last = policy.get_last_update()
+            if last is not None and last.signer == own_id and last.seq >= self._seq:
+                self._seq = last.seq
+                if last.rollback_id == self.rollback_id:
+                    self.num_completed = last.round
+        self.participation.restart(records)
 
-    def take_weights(self) -> Vector:
+    def take_weights(self) -> MergedWeights:
         """Return the latest merged weights. After a rollback, also return to the round that the run has kept."""
         old_records = self.records
         theta = self._materialize(self._ledger.replica)
@@ -242,23 +263,12 @@ class RoundManager:
             round = self.num_completed
             text = f"the admin rolled the run back; continuing after round {round} with a fresh optimizer state"
             self._node.events.emit(Notice.warning(Code.ROLLED_BACK, text, round=round))
-        elif self.is_spoiled_since(old_records):
-            text = "discarding the unfinished round, because the admin has cut the learning rate by more than half"
+            return MergedWeights(theta, discards_changes=True)
+        reason = self.policy.find_reason_to_discard(old_records, self.records)
+        if reason is not None:
+            text = f"discarding the unfinished round, because {reason}"
             self._node.events.emit(Notice.info(Code.ROUND_DISCARDED, text))
-        return theta
-
-    def is_spoiled_since(self, old: RecordSet) -> bool:
-        """Return whether training on the weights of `old` must be discarded: after a rollback, or a diverging rate."""
-        old_rate = old.roster.settings.learning_rate or 0.0
-        new_rate = self.records.roster.settings.learning_rate or 0.0
-        # Screening keeps a guest's divergence out of the merged model, so no rollback may come to repair its weights.
-        may_have_diverged = self.is_guest and new_rate < old_rate / 2
-        return may_have_diverged or old.manifest.body.rollback_id != self.rollback_id
-
-    def note_weights_in_model(self) -> None:
-        """Note that the next step trains on the weights that were last taken."""
-        if self.is_guest:
-            self.delay_meter.num_pending = max(0, self._seq - self.records.find_max_seq(self._node.id))
+        return MergedWeights(theta, discards_changes=reason is not None)
 
     def _materialize(self, replica: Replica) -> Vector:
         self._last_replica = ref(replica)
@@ -267,21 +277,21 @@ class RoundManager:
         return self._ledger.materialize(replica.accumulator)
 
     def stop(self) -> None:
-        """From the node's event loop, ask training to stop. This ends `wait_until_ready` at once."""
-        self.is_stopping = True
+        """From the node's event loop, ask training to stop. This ends either kind of wait at once."""
+        self._is_stopping = True
         if self._waiting is not None:
             self._waiting.cancel()
 
     async def wait_until_ready(self) -> None:
-        """Wait while training is paused."""
+        """Switch to the policy that suits the node's role, and wait while training is blocked or paused."""
         await self._wait_unless_stopping(self._wait_until_ready)
 
-    async def wait_for_guest_round(self, must_wait: Callable[[], bool]) -> None:
-        """Wait while a guest may take no further step, until its update is due or training is interrupted."""
-        await self._wait_unless_stopping(partial(self._wait_for_guest_round, must_wait))
+    async def wait_for_policy(self, find_wait: Callable[[], Wait | None]) -> None:
+        """Wait until `find_wait` returns None, or until the state is no longer `TRAINING`."""
+        await self._wait_unless_stopping(partial(self._wait_for_policy, find_wait))
 
     async def _wait_unless_stopping(self, wait: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        if self.is_stopping:
+        if self._is_stopping:
             return
         self._waiting = asyncio.ensure_future(wait())
         await asyncio.wait({self._waiting})
@@ -289,57 +299,26 @@ class RoundManager:
             self._waiting.result()
 
     async def _wait_until_ready(self) -> None:
-        while not self.is_finished and (reason := self.get_pause_reason()):
-            self.pause_reason = reason
-            self._node.submitter.set_training(False)
+        while True:
+            policy = self._choose_policy()
+            if policy is not self.policy:
+                self.policy.set_training(False)
+                self.policy = policy
+            state, self.pause_reason = self._find_state()
+            policy.set_training(state in (State.TRAINING, State.RESTARTING))
+            if self.pause_reason is None:
+                return
             await self._node.clock.sleep(PAUSE_POLL_S)
-        self.pause_reason = None
-        self._node.submitter.set_training(not self.is_finished)
 
-    async def _wait_for_guest_round(self, must_wait: Callable[[], bool]) -> None:
-        while must_wait() and not (self.guest.is_due or self.is_interrupted or self.is_finished):
-            self.pause_reason = self.guest.get_pause_reason()
-            await self._node.clock.sleep(min(PAUSE_POLL_S, self.guest.round_s / MIN_POLLS_PER_ROUND))
+    async def _wait_for_policy(self, find_wait: Callable[[], Wait | None]) -> None:
+        while self.state is State.TRAINING and (wait := find_wait()) is not None:
+            self.pause_reason = wait.reason
+            await self._node.clock.sleep(min(PAUSE_POLL_S, wait.poll_s))
         self.pause_reason = None
 
-    def measure_participation(self) -> Participation:
-        """End the round, and estimate who took part in it. Call `publish` or `withhold` next."""
-        activity = count_activity(self._ledger.records)
-        participation = self._estimate_participation(activity)
-        self._round_starts = (self._round_starts[1], activity)
-        return participation
-
-    def count_workers(self) -> int:
-        """Estimate how many workers train now, including this one."""
-        return self._estimate_participation(count_activity(self._ledger.records)).num_workers
-
-    def _estimate_participation(self, activity: Activity) -> Participation:
-        node = self._node
-        num_members = sum(peer.is_training for peer in node.find_members())
-        guests = classify_guests(self._ledger.records)
-        return estimate_participation(self._round_starts, activity, node.id, num_members, guests=guests)
-
-    async def publish(self, result: RoundResult, *, guest_delay: float | None = None) -> None:
-        """Sign the round's update, and publish it or submit it. Call `save_next_state` first.
-
-        Args:
-            guest_delay: What the `delay_meter` has measured, if the round has ended as a guest's.
-        """
-        node = self._node
-        is_guest = guest_delay is not None
-        max_tokens = self._ledger.roster.max_round_tokens
-        if not is_guest and max_tokens is not None:
-            # A guest that has just become a member may have trained more than nodes accept from a member.
-            result = replace(result, num_tokens=min(result.num_tokens, max_tokens))
-        record = sign_record(self._make_update(result, guest_delay), node.context.identity.private_key)
-        if is_guest:
-            await node.submitter.add(record, result.delta)
-            self.guest.end_publishing()
-        elif await node.publish(record, result.delta):
-            self._published[record.id] = record.body.seq
-            if len(self._published) > COPY_CHECK_UPDATES:
-                del self._published[next(iter(self._published))]
-        self._seq = record.body.seq
+    def count_update(self, update: Update) -> None:
+        """Count a round whose update the policy has published."""
+        self._seq = update.seq
         self.num_completed += 1
 
     async def delete_old_states(self) -> None:
@@ -356,7 +335,8 @@ class RoundManager:
         text = f"withheld this round's update and went back to the merged weights, because {reason}"
         self._node.events.emit(Notice.warning(Code.OWN_UPDATE_WITHHELD, text, reason=reason))
 
-    def _make_update(self, result: RoundResult, delay: float | None) -> Update:
+    def make_update(self, result: RoundResult) -> Update:
+        """Describe the round that has ended, for the policy to sign. Call `save_next_state` first."""
         return Update(
             run_id=self._ledger.run_id,
             signer=self._node.id,
@@ -375,37 +355,7 @@ class RoundManager:
             name=self._node.name,
             loss_change=result.loss_change,
             disagrees=result.disagrees,
-            delay=delay,
         )
-
-    async def check_for_copy(self) -> None:
-        """Raise `DuplicateKey` if another process has published with this key since this process began to.
-
-        Both nodes' updates count. But peers identify a node by its key, so they could reach only one of the two. An
-        update that was signed before this process started is no sign of a copy: the folder may be a restored backup.
-        """
-        await self._node.offload(self._check_for_copy)
-
-    def _check_for_copy(self) -> None:
-        first_seq = min(self._published.values(), default=math.inf)
-
-        def is_from_copy(record: Record) -> bool:
-            body = record.body
-            is_own_key = body.signer == self._node.id and body.aggregate is None
-            is_new = body.seq >= first_seq and body.time_s > self._start_time_s
-            return is_own_key and is_new and record.id not in self._published
-
-        newest = list[Record]()
-        with contextlib.suppress(BlobMissing, StoreCorrupt):
-            newest.extend(self._ledger.records.iter_newest(COPY_CHECK_UPDATES))
-        if any(map(is_from_copy, newest)):
-            if self._node.can_replace_key:
-                raise DuplicateKey(f"another node also publishes updates with the key {self._node.id.hex()[:10]}")
-            hint = (
-                "Stop one of the two, or get a new ticket and replace the key with "
-                "`spikemesh config FOLDER --new-identity`."
-            )
-            self._node.events.emit(Notice.warning(Code.KEY_IN_USE, "another node uses this node's key", hint=hint))
 
     def save_progress(self, state: Tensors) -> None:
         """Save the unfinished round. If it has diverged, keep the state of the last published round instead."""
@@ -418,4 +368,4 @@ class RoundManager:
 
     @property
     def _states(self) -> SavedStates:
-        return SavedStates(self._folder, self.rollback_id)
+        return SavedStates(self._folder / OPTIMIZER, self.rollback_id)

@@ -1,6 +1,6 @@
 """Estimate a run's number of active workers, from the updates that count.
 
-`RoundManager` does this at the end of each round, because an update's weight falls with the number of workers. Anybody
+A worker does this at the end of each round, because an update's weight falls with the number of workers. Anybody
 can create keys, and could thus shrink everyone's updates. A key therefore counts only if it is a member, or if a sealer
 has used its update in an aggregate. See docs/design/weighting.md.
 """
@@ -13,6 +13,7 @@ from typing import NamedTuple
 from spikemesh.diloco.outer.result import Participation
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.node import Node
 
 MIN_COUNTED_NEW_GUESTS = 16
 """Guests who are not established count as at most this many workers, or as many as all other workers if that is more.
@@ -44,6 +45,38 @@ class Guests(NamedTuple):
 
 
 NO_GUESTS = Guests()
+
+
+class ParticipationMeter:
+    """Follows the activity in a node's run from one of its rounds to the next."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._round_starts: tuple[Activity, Activity] = ({}, {})
+        """The activity at the start of the previous round and of the current round."""
+
+    def restart(self, records: RecordSet) -> None:
+        """Begin a first round on the weights of `records`."""
+        activity = count_activity(records)
+        self._round_starts = (activity, activity)
+
+    def end_round(self) -> Participation:
+        """Estimate who took part in the round that is ending."""
+        activity = count_activity(self._node.ledger.records)
+        participation = self._estimate(activity)
+        self._round_starts = (self._round_starts[1], activity)
+        return participation
+
+    def count_workers(self) -> int:
+        """Estimate how many workers train now, including this one."""
+        activity = count_activity(self._node.ledger.records)
+        return self._estimate(activity).num_workers
+
+    def _estimate(self, activity: Activity) -> Participation:
+        node = self._node
+        num_members = sum(peer.is_training for peer in node.find_members())
+        guests = classify_guests(node.ledger.records)
+        return estimate_participation(self._round_starts, activity, node.id, num_members, guests=guests)
 
 
 def count_activity(records: RecordSet) -> Activity:

@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from spikemesh.diloco.outer.result import StepReport
-from spikemesh.diloco.rounds.manager import RoundManager
+from spikemesh.diloco.policy import MemberRounds, RoundPolicy
+from spikemesh.diloco.rounds.manager import RoundManager, State
 from spikemesh.diloco.rounds.regressions import MIN_CHECK_PERIOD_S, Evaluate, RegressionDetector
 from spikemesh.diloco.rounds.throughput import ThroughputMeter
 from spikemesh.errors import DuplicateKey
@@ -93,6 +94,7 @@ class Worker:
         close: Ends whatever the loop keeps running between calls of `run`, such as a download.
         get_pause_reason: Returns the reason while training should pause, and None otherwise.
         check_loss: Runs `RegressionDetector.check` in the loop's thread, after the loop has returned.
+        policy: Replaces a member's policy of rounds for as long as it applies.
         loss_unit: How to show the losses that the loop reports.
         check_metrics: Returns a notice for each problem that the metrics of the latest step show.
         restart_hint: How to continue after the node has stopped, if not with `spikemesh join`.
@@ -110,13 +112,15 @@ class Worker:
         close: Callable[[], None] = lambda: None,
         get_pause_reason: Callable[[], Notice | None] = lambda: None,
         check_loss: Callable[[RegressionDetector], Awaitable[None]] | None = None,
+        policy: RoundPolicy | None = None,
         loss_unit: LossUnit = UNKNOWN_LOSS_UNIT,
         check_metrics: Callable[[Mapping[str, float]], Iterable[Notice]] = lambda _: (),
         restart_hint: str = "",
     ) -> None:
         self._node = node
         self._loop = loop
-        self.rounds = RoundManager(node=node, folder=folder, get_pause_reason=get_pause_reason)
+        self.rounds = RoundManager(node=node, folder=folder, get_pause_reason=get_pause_reason, policy=policy)
+        self.clock = node.clock
         self._state = "starting"
         self._totals = _StepTotals()
         self._round_start = _RoundStart()
@@ -158,7 +162,7 @@ class Worker:
         """
         async with asyncio.TaskGroup() as group:
             checking = group.create_task(self._check_loss_forever())
-            await self._node.admission.wait_for(lambda: not self.rounds.is_finished)
+            await self._node.admission.wait_for(lambda: self.rounds.state is not State.FINISHED)
             checking.cancel()
         self._state = "starting"
 
@@ -171,7 +175,7 @@ class Worker:
             await self._node.clock.sleep(MIN_CHECK_PERIOD_S)
 
     async def _check_loss_if_due(self) -> None:
-        if self._check_loss is not None and self.detector.is_check_due and not self.rounds.is_interrupted:
+        if self._check_loss is not None and self.detector.is_check_due and self.rounds.state is State.FINISHED:
             await self._check_loss(self.detector)
 
     @property
@@ -269,8 +273,9 @@ class Worker:
         rollback_id = self.rounds.rollback_id
         last_start = self._round_start
         is_new_round = self.rounds.num_completed != last_start.round
-        # A slow guest's round may be a single step, so it measures no more often than a member would.
-        is_too_soon = self.rounds.is_guest and self._totals.num_tokens < self._next_measurement_tokens
+        # A round that is set by time may be a single step, which is not worth a measurement.
+        is_timed = not isinstance(self.rounds.policy, MemberRounds)
+        is_too_soon = is_timed and self._totals.num_tokens < self._next_measurement_tokens
         if rollback_id != last_start.rollback_id or (is_new_round and not is_too_soon):
             self._next_measurement_tokens = self._totals.num_tokens + (self.rounds.round_tokens or 0)
             self.detector.start_round(evaluate, theta, self.rounds.records)

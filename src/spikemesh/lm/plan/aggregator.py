@@ -15,9 +15,13 @@ from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.train.config import DevicePlan
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_scoring_bytes, estimate_screening_bytes
-from spikemesh.public.aggregator.traffic import PROTOCOL_OVERHEAD, AggregatorTraffic, Link
-from spikemesh.public.limits import CLOSING_SHARE, compute_default_round_s
+from spikemesh.public.aggregator.disk import estimate_scratch_bytes
+from spikemesh.public.aggregator.traffic import AggregatorTraffic
+from spikemesh.public.limits import CLOSING_SHARE
+from spikemesh.run.config.link import Link
 from spikemesh.run.costs.capacity import WEIGHT_BYTES, estimate_host_bytes
+from spikemesh.run.costs.usage import PROTOCOL_OVERHEAD
+from spikemesh.swarm.crdt.aggregates import compute_default_round_s
 
 CLOSE_S_PER_PARAMETER = 89e-9
 CLOSE_S_PER_VALUE = 2.2e-9
@@ -88,7 +92,7 @@ def plan_aggregator(
     footprint = estimate_footprint(preset)
     num_parameters = footprint.num_parameters
     set_round_s = preset.outer.round_s or compute_default_round_s(num_parameters, num_sealers)
-    traffic = AggregatorTraffic(num_coordinates=num_parameters, num_sealers=num_sealers, round_s=set_round_s)
+    traffic = AggregatorTraffic(num_coordinates=num_parameters, num_aggregators=num_sealers, round_s=set_round_s)
     member_bytes = footprint.update_bytes * set_round_s * tokens_per_s / preset.train.round_tokens
     num_slots_with_member = num_sealers * replace(traffic, member_bytes=member_bytes).count_slots(link)
     num_slots = num_sealers * traffic.count_slots(link)
@@ -126,7 +130,7 @@ def plan_aggregator(
         relay_bytes_per_s=RELAYED_SHARE * run_bytes / interval_s,
         device_bytes=estimate_screening_bytes(preset.family, preset.train, smallest),
         host_bytes=PROCESS_BYTES + estimate_aggregation_memory_bytes(preset) + scoring_bytes,
-        scratch_bytes=footprint.estimate_aggregation_bytes(cohort_updates, num_sealers),
+        scratch_bytes=estimate_scratch_bytes(footprint, cohort_updates, num_sealers),
     )
 
 

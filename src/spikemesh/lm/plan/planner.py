@@ -23,21 +23,27 @@ from dataclasses import replace
 from typing import Literal, NamedTuple
 
 import msgspec
-import numpy as np
 
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.lm.data.estimate import DatasetEstimate
 from spikemesh.lm.plan.aggregator import AggregatorPlan, plan_aggregator
+from spikemesh.lm.plan.rules_of_thumb import (
+    CORE_FLOP_PER_S,
+    GPU_FLOP_PER_S,
+    TYPICAL_CORES,
+    estimate_bytes_per_token,
+    guess_tokens_per_s,
+)
 from spikemesh.lm.plan.size import SizeEstimate, estimate_footprint, estimate_size
 from spikemesh.lm.plan.speedups import count_needed_rounds, count_useful_workers
 from spikemesh.lm.presets import Preset
-from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.train.config import SMALL_MODEL_PARAMETERS
-from spikemesh.public.aggregator.traffic import HOME_LINK, PROTOCOL_OVERHEAD, Link
 from spikemesh.public.limits import compute_max_update_tokens
+from spikemesh.public.signs import Selection
+from spikemesh.run.config.link import HOME_LINK, Link
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import MAX_HOST_BYTES, VALUE_BYTES, Footprint
-from spikemesh.run.costs.usage import DAY_S
+from spikemesh.run.costs.usage import DAY_S, PROTOCOL_OVERHEAD
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
 
@@ -58,14 +64,6 @@ REBASE_COPY_S_PER_PARAMETER = 2e-9
 """A GPU waits while its state is copied at the end of a round, and while its weights are copied after a rebase."""
 REBASE_INTERVAL_S_PER_PARAMETER = 200e-9
 """The shortest time between two rebases. A rebase adds the other workers' updates to the weights in training."""
-
-PROSE_BYTES_PER_TOKEN = {BYTE_VOCAB_SIZE: 1.0, 1024: 2.8, 4096: 3.7, 8192: 4.0, 16384: 4.2}
-"""The mean size of a token in simple English prose, by the size of the vocabulary. A larger one gains little more."""
-
-GPU_FLOP_PER_S = 1e13
-CORE_FLOP_PER_S = 1e10
-TYPICAL_CORES = 4
-"""Round numbers for a worker's machine, which nobody has measured."""
 
 Resource = Literal["training", "network", "merging"]
 Origin = Literal["measured", "estimated", "assumed"]
@@ -225,7 +223,7 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         num_workers -= num_waiting
         scenario = msgspec.structs.replace(scenario, num_workers=num_workers)
         each_round = _plan_guest_round(preset, sealers, num_guests=num_workers, tokens_per_s=speed.value)
-        update_bytes = footprint.guest_update_bytes
+        update_bytes = Selection().count_bytes(footprint.num_parameters)
     round_tokens = each_round.num_tokens
     num_updates = math.ceil(config.budget_tokens / round_tokens)
     num_rounds = math.ceil(num_updates / num_workers)
@@ -309,12 +307,6 @@ def _find_token_size(preset: Preset) -> Input:
     return Input("token size", bytes_per_token, "bytes", "assumed", f"for English prose and {vocab_size:,} tokens")
 
 
-def estimate_bytes_per_token(vocab_size: int) -> float:
-    """Estimate the mean size of a token in English prose."""
-    known_sizes = np.log([*PROSE_BYTES_PER_TOKEN])
-    return float(np.interp(np.log(vocab_size), known_sizes, [*PROSE_BYTES_PER_TOKEN.values()]))
-
-
 def _find_speed(preset: Preset, scenario: Scenario) -> Input:
     """Return the user's measured speed, or else guess that of the device which a worker would choose."""
     if scenario.tokens_per_s is not None:
@@ -328,12 +320,6 @@ def _find_speed(preset: Preset, scenario: Scenario) -> Input:
         flop_per_s = TYPICAL_CORES * CORE_FLOP_PER_S
     note = f"a rule of thumb: 6 FLOP per parameter and token, on a {device} with {flop_per_s / 1e12:g} TFLOP/s"
     return Input("training speed", guess_tokens_per_s(num_parameters, flop_per_s), "tokens/s", "assumed", note)
-
-
-def guess_tokens_per_s(num_parameters: int, flop_per_s: float) -> float:
-    """Apply the rule of thumb that training takes 6 FLOP per parameter and token (Kaplan et al. 2020)."""
-    tokens_per_s = flop_per_s / (6 * num_parameters)
-    return float(f"{tokens_per_s:.2g}")  # Two digits are plenty for a guess.
 
 
 def _estimate_timing(

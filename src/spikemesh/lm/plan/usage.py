@@ -10,7 +10,7 @@ from spikemesh.lm.data.listing import Listing
 from spikemesh.lm.data.local import list_standard_library
 from spikemesh.lm.dataset import DATASET_ERRORS, read_run_dataset
 from spikemesh.lm.family import Family
-from spikemesh.lm.plan.planner import (
+from spikemesh.lm.plan.rules_of_thumb import (
     CORE_FLOP_PER_S,
     GPU_FLOP_PER_S,
     TYPICAL_CORES,

@@ -1,34 +1,34 @@
-"""Publish the guests' updates as aggregates, if the admin has named this node as a sealer of a public run.
+"""Combine the guests' updates into one aggregate per round, while the admin names this node as an aggregator.
 
-`Service` passes each submission to `Aggregator.submit`, and `GuestQueue` collects the updates in a *cohort*. After each
-round of its `Schedule`, the aggregator *closes* the cohort: `Screening` turns its updates into one step in a background
-thread, and the aggregator signs that as one update, an *aggregate*. See docs/design/aggregation.md.
+`GuestQueue` collects a cohort. After each round of its `Schedule`, the aggregator *closes* that cohort: `Screening`
+turns it into one step in a background thread, and `publish_aggregate` signs the result. See docs/design/aggregation.md.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection, Mapping, Sequence, Set
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
 
 from blake3 import blake3
-from msgspec.structs import replace
 
-from spikemesh.errors import InvalidData, SpikemeshError
+from spikemesh.errors import SpikemeshError
 from spikemesh.notices import Code, Notice
-from spikemesh.public.aggregator.ledger_screening import LedgerScreening, read_conditions
-from spikemesh.public.aggregator.queue import GuestQueue, QueuedUpdate, find_rejection
+from spikemesh.public.aggregator.publishing import Moderation, find_reason_to_withhold, publish_aggregate
+from spikemesh.public.aggregator.queue import GuestQueue, QueuedUpdate
+from spikemesh.public.aggregator.run_screening import RunScreening, read_conditions
 from spikemesh.public.aggregator.schedule import Schedule
 from spikemesh.public.aggregator.slots import GRACE_ROUNDS
-from spikemesh.public.aggregator.traffic import Link
+from spikemesh.public.limits import find_rejection, get_max_update_tokens
+from spikemesh.public.protocol import Rejection
+from spikemesh.public.screening.cohort import Submitted
 from spikemesh.public.screening.model import ScreeningModel
-from spikemesh.public.screening.screening import ClosedCohort
-from spikemesh.swarm.codec import Receipt, Rejection, Submission, decode_record, sign_record
-from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.crdt import WEIGHT_ONE, AggregateEntry, RecordSet, ResetRef, Update, derive_aggregate_key
+from spikemesh.public.screening.screening import ClosedCohort, Screening
+from spikemesh.run.config.link import Link
+from spikemesh.swarm.crdt import AggregateEntry, RecordSet, Replica, Update
+from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.backend import NodeContext
-from spikemesh.swarm.sync.downloader import Source
+from spikemesh.utils.system.memory import release_freed_memory
 from spikemesh.utils.units import ID_DIGITS
 
 OUTAGE_RETRY_S = 60.0
@@ -39,92 +39,54 @@ MAX_SLEEP_S = 5.0
 MAX_BAN_COMMANDS = 3
 
 MIN_QUIET_STEP_LENGTH = 1 / 4
-"""A sealer warns if it had to shorten a step further than this. Honest training needs this much at times."""
+"""An aggregator warns if it had to shorten a step further than this. Honest training needs this much at times."""
 
 MEASURING_ERRORS = (SpikemeshError, OSError, MemoryError, RuntimeError)
-"""What the model raises if it cannot screen now, such as after a fault of its GPU. The node must go on sealing."""
-
-
-class _Moderation(NamedTuple):
-    """The facts whose change means that the remainder may hold work which must no longer count."""
-
-    banned: Set[bytes]
-    reset: ResetRef
-    rollback_id: int
-    num_discarded: int
-    """The number of this sealer's aggregates that were discarded with their branch after a partition."""
-
-    @classmethod
-    def read(cls, records: RecordSet, aggregate_key: bytes) -> _Moderation:
-        tally = records.manifest.tallies.workers.get(aggregate_key)
-        num_discarded = 0 if tally is None else tally.num_discarded
-        for record in records.unsealed.values():
-            if record.share == 0 and record.id not in records.waiting and record.body.worker == aggregate_key:
-                num_discarded += 1
-        manifest = records.manifest.body
-        return cls(frozenset(records.roster.banned), manifest.reset, manifest.rollback_id, num_discarded)
+"""What the model raises if it cannot screen now, such as after a fault of its GPU. The node must keep running."""
 
 
 class Aggregator:
-    """Takes guests' updates, and publishes them as aggregates. It does nothing while the node is not a sealer.
+    """A node's side as an aggregator. It does nothing while the node has another role.
 
     Attributes:
         schedule: When the cohorts close.
         queue: The updates that wait for the next aggregate.
-        outage: Why the sealer cannot screen updates now, or None if it can.
+        outage: Why the aggregator cannot screen updates now, or None if it can.
     """
 
-    def __init__(self, context: NodeContext, model: ScreeningModel, link: Link) -> None:
+    def __init__(self, node: Node, model: ScreeningModel, link: Link) -> None:
+        context = node.context
         self._context = context
         self._model = model
-        self._screening: LedgerScreening | None = None  # Most nodes never become sealers, and so never need one.
+        self._screening: RunScreening | None = None  # Most nodes never need one.
         self._lock = asyncio.Lock()
         self._is_running = False
         self._has_cohort_failed = False
         self._member_bytes = 0  # The size of the members' updates that have arrived during this cohort.
         self.schedule = Schedule(context.ledger, context.clock)
-        self._moderation = self._read_moderation()
-        self.queue = GuestQueue(context, self.schedule, lambda: self.guests, _derive_secret(context, b"lots"), link)
+        self._moderation = Moderation.read(context.ledger.records, context.identity.id)
+        self.queue = GuestQueue(node, self.schedule, lambda: self.guests, _derive_secret(context, b"lots"), link)
         self.outage: str | None = None
+        node.uploads.favored_keys = self.queue.slots.holders
 
     @property
     def guests(self) -> Mapping[bytes, AggregateEntry]:
-        """The reputation and the status of each guest that this sealer knows."""
-        return {} if self._screening is None else self._screening.screening.guests
+        """The reputation and the status of each guest that this aggregator knows."""
+        return {} if self._screening is None else self._screening.guests
 
     @property
     def is_active(self) -> bool:
-        """Whether this node is a sealer that takes updates now."""
+        """Whether this node is an aggregator that takes updates now."""
         is_ready = self._is_running and self._screening is not None and self.outage is None
         return is_ready and self._can_publish()
-
-    @property
-    def slot_holders(self) -> Collection[bytes]:
-        return self.queue.slots.holders
 
     def _can_publish(self) -> bool:
         return self._context.is_sealer and not self._context.ledger.is_full
 
-    def is_established(self, key: bytes) -> bool:
-        return self.queue.is_established(key)
-
-    def submit(self, key: bytes, submission: Submission, source: Source) -> Receipt:
-        """Take the encoded record of the guest `key`, whose delta `source` has. See `GuestInbox.submit`."""
-        if submission.record is None:
-            receipt = self.queue.check_in(key)
-        else:
-            record = decode_record(submission.record, run_id=self._context.ledger.run_id)
-            if record.body.signer != key:
-                raise InvalidData("only the signer of an update may submit it")
-            receipt = self.queue.submit(record.body, source)
-        if submission == Submission():  # The guest is still starting, and must not look like a copy of itself.
-            return receipt
-        previous_s = self.queue.log.swap_start_time(key, submission.start_time_s)
-        return replace(receipt, follows_older_process=previous_s < submission.start_time_s)
-
     async def run(self) -> None:
-        """Aggregate the guests' updates until canceled. Call `close_cohort` afterward, to publish what has been collected."""
-        # A node that was offline must first learn of the bans, and of the aggregates that other sealers have published.
+        """Collect and close cohorts until canceled. Call `close_cohort` afterward, to publish the last one."""
+        # A node that was offline must first learn of the bans, and of the aggregates that other aggregators have
+        # published.
         await self._context.has_started.wait()
         self._is_running = True
         try:
@@ -148,7 +110,7 @@ class Aggregator:
                 followed = context.ledger.records
                 await self._follow()
 
-    async def _follow(self) -> LedgerScreening:
+    async def _follow(self) -> RunScreening:
         """Bring the screening and the queue up to date with the run. The caller must hold the lock."""
         context = self._context
         screening = self._screening
@@ -156,12 +118,10 @@ class Aggregator:
         # The average gradient describes the old text or model, and a guest must not answer for a rate that was too
         # high. A new screening takes the reputations from the aggregates that count.
         if screening is None or screening.conditions != read_conditions(context.ledger.records):
-            screening = await context.offload(
-                LedgerScreening, context, self._model, _derive_secret(context, b"screening")
-            )
+            screening = await context.offload(RunScreening, context, self._model, _derive_secret(context, b"screening"))
             self.queue.log.forget_recent()
         assert screening is not None
-        updates = await context.offload(screening.observe, context.ledger.records)
+        updates = await context.offload(screening.observe_newest, context.ledger.records)
         previous = self._screening
         self._screening = screening
         if previous is None:
@@ -170,10 +130,10 @@ class Aggregator:
             self._member_bytes += sum(update.delta_bytes for update in updates if update.aggregate is None)
 
         old = self._moderation
-        self._moderation = self._read_moderation()
+        self._moderation = Moderation.read(context.ledger.records, context.identity.id)
         if self._moderation != old:
-            await context.offload(screening.screening.clear_remainder)
-        # The guests have trained on this sealer's model, so their work is lost with its branch.
+            await context.offload(screening.clear_remainder)
+        # The guests have trained on this aggregator's model, so their work is lost with its branch.
         is_discarded = self._moderation.num_discarded > old.num_discarded
         for queued in list(self.queue.waiting.values()):
             rejection = Rejection.ROLLED_BACK if is_discarded else find_rejection(queued.update, context.ledger.records)
@@ -182,7 +142,7 @@ class Aggregator:
         return screening
 
     def _restore_slots(self, newest_first: Sequence[Update]) -> None:
-        """After a start, keep slots for the guests of this sealer's last aggregates, before anybody else can ask."""
+        """After a start, keep slots for the guests of this aggregator's last aggregates, before anybody else can ask."""
         aggregates = [
             update.aggregate
             for update in newest_first
@@ -192,9 +152,6 @@ class Aggregator:
             for entry in aggregate:
                 if entry.num_updates and self.queue.slots.take(entry.key):
                     self.queue.slots.record_work(entry.key)
-
-    def _read_moderation(self) -> _Moderation:
-        return _Moderation.read(self._context.ledger.records, derive_aggregate_key(self._context.identity.id))
 
     async def _close_forever(self) -> None:
         context = self._context
@@ -229,9 +186,9 @@ class Aggregator:
                 has_published = await self._close(screening, cohort)
                 self.schedule.record_closing()
             elif self._screening is not None and self._context.is_sealer:
-                self._screening.screening.skip_round()
+                self._screening.skip_round()
             elif cohort and not self._context.is_sealer:  # The cohort would wait forever.
-                self._report_withheld("the admin has removed this node as a sealer")
+                self._report_withheld("the admin has removed this node as an aggregator")
                 for queued in cohort:
                     self.queue.judge(queued.update, Rejection.WITHHELD)
             self.queue.end_closing(self._member_bytes)
@@ -239,14 +196,14 @@ class Aggregator:
             self.queue.log.end_round()
             return has_published
 
-    async def _close(self, screening: LedgerScreening, cohort: Sequence[QueuedUpdate]) -> bool:
+    async def _close(self, screening: RunScreening, cohort: Sequence[QueuedUpdate]) -> bool:
         context = self._context
         replica = context.ledger.replica
         rejections: Sequence[Rejection | None] = [None] * len(cohort)
         scaled_down = set[bytes]()
         has_published = False
         try:
-            closed = await context.offload(screening.close, cohort, replica, context.clock.monotonic_s())
+            closed = await context.offload(_screen, screening, context, cohort, replica, context.clock.monotonic_s())
         except MEASURING_ERRORS as error:
             self._report_outage(error)
             # The cohort waits for the end of the outage, but only once, in case the cohort itself is the cause.
@@ -262,10 +219,13 @@ class Aggregator:
             if closed.step_length < MIN_QUIET_STEP_LENGTH:
                 context.events.emit(_describe_short_step(closed.step_length))
             if closed.entries:
-                has_published = await context.admission.change(self._publish, closed, replica.records)
+                has_published = await context.admission.change(
+                    publish_aggregate, context, closed, replica.records, self._moderation
+                )
                 if not has_published:
-                    self._report_withheld(self._find_reason_to_withhold() or "this node's ledger did not accept it")
-                    await context.offload(screening.screening.clear_remainder)
+                    cause = find_reason_to_withhold(context, self._moderation)
+                    self._report_withheld(cause or "this node's ledger did not accept it")
+                    await context.offload(screening.clear_remainder)
 
         self._has_cohort_failed = False
         harmful_keys = []
@@ -284,46 +244,6 @@ class Aggregator:
         text = f"closed a cohort of {len(cohort)} updates from guests, and used {num_used}"
         context.events.emit(Notice.debug(Code.COHORT_CLOSED, text, num_updates=len(cohort), num_used=num_used))
         return has_published
-
-    def _publish(self, closed: ClosedCohort, screened_on: RecordSet) -> bool:
-        """Sign and store an aggregate, unless the run has ruled it out meanwhile. The caller holds the ledger's lock."""
-        context = self._context
-        ledger = context.ledger
-        records = ledger.records
-        if self._find_reason_to_withhold() is not None:
-            return False
-        aggregate_key = derive_aggregate_key(context.identity.id)
-        seq = records.find_max_seq(aggregate_key) + 1
-        loss_change = closed.loss_change
-        update = Update(
-            run_id=ledger.run_id,
-            signer=context.identity.id,
-            aggregate=closed.entries,
-            rollback_id=self._moderation.rollback_id,
-            weight=WEIGHT_ONE,
-            delta_hash=blake3(closed.delta).digest(),
-            delta_bytes=len(closed.delta),
-            seq=seq,
-            round=min(seq, MAX_ROUNDS),
-            clock=records.next_clock,
-            version_vector=screened_on.make_version_vector(aggregate_key),
-            num_tokens=sum(entry.num_tokens for entry in closed.entries),
-            time_s=int(context.clock.time_s()),
-            loss_change=loss_change if loss_change is not None and math.isfinite(loss_change) else None,
-        )
-        record = sign_record(update, context.identity.private_key)
-        return bool(ledger.insert([record], {update.delta_hash: closed.delta}))
-
-    def _find_reason_to_withhold(self) -> str | None:
-        """Return what has ruled out the aggregate since its cohort began to close, if anything."""
-        moderation = self._read_moderation()
-        if moderation.num_discarded > self._moderation.num_discarded:
-            return "this sealer's earlier aggregates were discarded after a partition"
-        if moderation != self._moderation:
-            return "a ban, rollback or other moderation arrived while it was being computed"
-        if self._context.ledger.records.is_budget_spent:
-            return "the run's budget is spent"
-        return None
 
     def _report_withheld(self, reason: str) -> None:
         self._context.events.emit(
@@ -349,6 +269,26 @@ class Aggregator:
             self.outage = None
 
 
+def _screen(
+    screening: Screening, context: NodeContext, cohort: Sequence[QueuedUpdate], replica: Replica, now_s: float
+) -> ClosedCohort:
+    """Screen a cohort on the weights of `replica`. This blocks."""
+    records = replica.records
+    budget_tokens = records.budget_tokens or math.inf
+    max_claim = get_max_update_tokens(records)
+    closed = screening.close_cohort(
+        [Submitted(update, delta, min(update.num_tokens, max_claim)) for update, delta in cohort],
+        context.ledger.materialize(replica.accumulator),
+        num_aggregators=max(1, len(records.roster.sealers)),
+        now_s=now_s,
+        progress=records.num_tokens / budget_tokens,
+        max_tokens=budget_tokens - records.num_tokens,
+    )
+    # A node's heap never shrinks by itself (`keep_freed_memory`), so it would keep the size of its busiest round.
+    release_freed_memory()
+    return closed
+
+
 def _describe_harm(keys: Sequence[str]) -> Notice:
     # Only a whole key can be banned if no aggregate has listed it.
     commands = ", ".join(f"`spikemesh admin ban FOLDER {key}`" for key in keys[:MAX_BAN_COMMANDS])
@@ -362,7 +302,7 @@ def _describe_short_step(length: float) -> Notice:
     text = f"took only {length:.0%} of the guests' step, because a longer one raised the loss sharply"
     hint = (
         "No update stood out from the others. If this repeats, the admin should lower the learning rate "
-        "(`spikemesh admin steer FOLDER --lr RATE`). This sealer's text (--eval-data) may also not resemble the "
+        "(`spikemesh admin steer FOLDER --lr RATE`). This aggregator's text (--eval-data) may also not resemble the "
         "dataset, or all of its guests may be hostile (`spikemesh admin members`)."
     )
     return Notice.warning(Code.STEP_SHORTENED, text, hint=hint, length=length)

@@ -1,4 +1,4 @@
-"""What has become of the recent updates of a sealer's guests. Anyone can make up keys, so all tables are bounded."""
+"""What has become of the recent updates of an aggregator's guests. Anyone can make up keys, so all tables are bounded."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from spikemesh.swarm.codec import MAX_OUTCOMES, Outcome, Rejection
+from spikemesh.public.protocol import MAX_OUTCOMES, Outcome, Rejection
 from spikemesh.swarm.crdt import Update
 
 MAX_LOGGED_KEYS = 4096
@@ -30,7 +30,7 @@ FAULTS = frozenset(
 
 
 class ScreenedKey(NamedTuple):
-    """A guest whose updates the sealer has rejected: its untrusted name, their number, and the last reason."""
+    """A guest whose updates the aggregator has rejected: its untrusted name, their number, and the last reason."""
 
     name: str
     num_updates: int
@@ -46,7 +46,7 @@ class _Judged(NamedTuple):
 
 
 class GuestLog:
-    """The outcomes that the sealer reports to each guest, and the keys that it reports to its own user.
+    """The outcomes that the aggregator reports to each guest, and the keys that it reports to its own user.
 
     Attributes:
         screened: The keys whose updates were rejected for one of `FAULTS`, the most recent one last.

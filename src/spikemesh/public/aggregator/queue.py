@@ -1,4 +1,4 @@
-"""Collect the guests' updates for a sealer's next aggregate: give out slots, and check, download and store each update.
+"""Collect the guests' updates for an aggregator's next aggregate: give out slots, and check, download and store each update.
 
 Every guest is hostile until its updates have shown otherwise, so the keys, the downloads and the disk space of a cohort
 are all bounded. docs/design/limits.md lists the bounds.
@@ -12,29 +12,37 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from spikemesh.errors import InvalidData, StoreError, TransportError
 from spikemesh.public.aggregator.guest_log import GuestLog
-from spikemesh.public.aggregator.schedule import TRANSFER_SHARE, Schedule, get_round_s
+from spikemesh.public.aggregator.schedule import TRANSFER_SHARE, Schedule
 from spikemesh.public.aggregator.slots import Slots
-from spikemesh.public.aggregator.traffic import AggregatorTraffic, Link
-from spikemesh.public.guest.choice import BLAMELESS
-from spikemesh.swarm.clock import give_up_after
-from spikemesh.swarm.codec import (
+from spikemesh.public.aggregator.traffic import AggregatorTraffic
+from spikemesh.public.limits import find_rejection, get_round_s
+from spikemesh.public.protocol import (
+    BLAMELESS,
+    MAX_OTHER_AGGREGATORS,
     MAX_OUTCOMES,
     Outcome,
     Receipt,
     Rejection,
-    Selection,
-    SignDelta,
+    Submission,
     SubmissionState,
-    read_signs,
 )
-from spikemesh.swarm.crdt import AggregateEntry, RecordSet, Update, derive_aggregate_key
+from spikemesh.public.signs import Selection, SignDelta, read_signs
+from spikemesh.run.config.link import Link
+from spikemesh.swarm.clock import give_up_after
+from spikemesh.swarm.codec import decode_record
+from spikemesh.swarm.crdt import AggregateEntry, Update, derive_aggregate_key
 from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
+from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.downloader import Source
 from spikemesh.swarm.sync.multipart import SLOW_PART_S
+from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.sync.rpc import REQUEST_TIMEOUT_S
+from spikemesh.swarm.transport import PeerAddress
 from spikemesh.swarm.transport.base import FLOOR_BYTES_PER_S
 from spikemesh.utils.files.scratch import Blob, Scratch
 
@@ -63,7 +71,7 @@ class QueuedUpdate(NamedTuple):
 
 
 class GuestQueue:
-    """The updates that a sealer has taken and not judged yet, at most one per key. Use it only in the event loop.
+    """The updates that an aggregator has taken and not judged yet, at most one per key. Use it only in the event loop.
 
     The deltas stay out of the node's store, so peers cannot fetch them and they do not count against its disk budget.
 
@@ -79,16 +87,17 @@ class GuestQueue:
 
     def __init__(
         self,
-        context: NodeContext,
+        node: Node,
         schedule: Schedule,
         get_guests: Callable[[], Mapping[bytes, AggregateEntry]],
         secret: bytes,
         link: Link,
     ) -> None:
-        self._context = context
+        self._context = node.context
+        self._peers = node.peers
         self._schedule = schedule
         self._get_guests = get_guests
-        self._max_delta_bytes = Selection().count_bytes(context.ledger.num_coordinates)
+        self._max_delta_bytes = Selection().count_bytes(node.ledger.num_coordinates)
         self._member_bytes = 0.0
         self.slots = Slots(link, self._read_traffic(), secret, self.is_established)
         self._num_attempts = Counter[bytes]()
@@ -108,7 +117,7 @@ class GuestQueue:
         ledger = self._context.ledger
         return AggregatorTraffic(
             num_coordinates=ledger.num_coordinates,
-            num_sealers=max(1, len(ledger.roster.sealers)),
+            num_aggregators=max(1, len(ledger.roster.sealers)),
             round_s=get_round_s(ledger.records),
             member_bytes=self._member_bytes,
         )
@@ -122,14 +131,34 @@ class GuestQueue:
 
     # --- Answering guests
 
-    def check_in(self, key: bytes) -> Receipt:
+    def answer(self, key: bytes, submission: Submission) -> Receipt:
+        """Take the update that the guest `key` offers, or note that it has checked in.
+
+        Raises:
+            InvalidData: The record is malformed, or `key` has not signed it. This has no effect on any guest.
+        """
+        ledger = self._context.ledger
+        if submission.record is None:
+            receipt = self._check_in(key)
+        else:
+            record = decode_record(submission.record, run_id=ledger.run_id)
+            if record.body.signer != key:
+                raise InvalidData("only the signer of an update may submit it")
+            receipt = self._submit(record.body)
+        if receipt.state == "full":
+            others = self._peers.list_own_addresses(ledger.records.sealers_in_turn[:MAX_OTHER_AGGREGATORS])
+            receipt = replace(receipt, other_aggregators=tuple(map(to_peer_info, others)))
+        previous_s = self.log.swap_start_time(key, submission.start_time_s)
+        return replace(receipt, follows_older_process=previous_s < submission.start_time_s)
+
+    def _check_in(self, key: bytes) -> Receipt:
         """Renew the slot of `key`, or give it one if one is free."""
         has_slot = key not in self._context.ledger.roster.banned and self.slots.take(key)
         if self._get_update(key) is not None:
             return self._make_receipt(key, self._get_progress(key))
         return self._make_receipt(key, "ready" if has_slot else "full")
 
-    def submit(self, update: Update, source: Source) -> Receipt:
+    def _submit(self, update: Update) -> Receipt:
         """Start to download an update whose signature is valid, if it may count and the cohort has a slot for it."""
         key = update.signer
         held = self._get_update(key)
@@ -151,6 +180,9 @@ class GuestQueue:
             return self._make_receipt(key, "full")
         self._num_attempts[key] += 1
         self.downloading[key] = update
+        # A flood may have pushed the guest out of the table of peers, but its connection is still open.
+        peer = self._peers.get(key)
+        source = PeerAddress(id=key) if peer is None else peer.address
         self._requests.put_nowait((update, source))
         return self._make_receipt(key, "downloading")
 
@@ -302,16 +334,3 @@ class _Spool:
         self._num_bytes += len(blob)
         await self._offload(self._file.write, start, blob)
         return self._mapped[start : start + len(blob)]
-
-
-def find_rejection(update: Update, records: RecordSet) -> Rejection | None:
-    """Return why the state of the run rules a guest's update out, or None. This can change while the update waits."""
-    if update.signer in records.roster.banned:
-        return Rejection.BANNED
-    if update.rollback_id != records.manifest.body.rollback_id:
-        return Rejection.ROLLED_BACK
-    if records.is_budget_spent:
-        return Rejection.FINISHED
-    if update.seq <= records.find_max_seq(update.signer):
-        return Rejection.COPY
-    return None

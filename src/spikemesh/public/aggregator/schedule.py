@@ -1,7 +1,7 @@
-"""The timing of a public run's rounds: when a sealer closes its cohorts, and when each guest hands over its update.
+"""The timing of a public run's rounds: when an aggregator closes its cohorts, and when each guest hands over its update.
 
-Every time is on the sealer's own clock, and a guest is only told durations. No wall clock matters, and sealers do not
-coordinate. See docs/design/aggregation.md.
+Every time is on the aggregator's own clock, and a guest is only told durations. No wall clock matters, and aggregators
+do not coordinate. See docs/design/aggregation.md.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ import math
 from collections import deque
 from typing import NamedTuple
 
-from spikemesh.public.limits import CLOSING_SHARE, compute_max_update_tokens, compute_round_s
+from spikemesh.public.limits import CLOSING_SHARE, get_round_s
+from spikemesh.public.signs import select_groups
 from spikemesh.swarm.clock import Clock
-from spikemesh.swarm.codec import PART_BYTES, select_groups
-from spikemesh.swarm.codec.records import MAX_BLOB_BYTES, MAX_TOKENS
-from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.codec import PART_BYTES
+from spikemesh.swarm.codec.records import MAX_BLOB_BYTES
 from spikemesh.swarm.ledger.ledger import Ledger
 
 MIN_UPLOAD_MARGIN_SHARE = 1 / 8
@@ -26,29 +26,10 @@ TRANSFER_SHARE = 1 / 4
 
 TRANSFER_MARGIN = 1.25
 FIRST_BYTES_PER_S = 125_000
-"""The speed that a sealer assumes before a key's first transfer (1 Mbit/s)."""
+"""The speed that an aggregator assumes before a key's first transfer (1 Mbit/s)."""
 
 FAILURE_SLOWDOWN = 4
 MAX_TIMED_KEYS = 4096
-
-
-def get_round_s(records: RecordSet) -> float:
-    """Return the current length of the guests' rounds."""
-    return compute_round_s(records.roster)
-
-
-def get_max_update_tokens(records: RecordSet) -> int:
-    """Return the most tokens that one update of a guest counts for now."""
-    genesis = records.roster.genesis
-    if records.budget_tokens is None or genesis.round_tokens is None:
-        return MAX_TOKENS
-    max_tokens = compute_max_update_tokens(
-        genesis.num_coordinates,
-        round_s=get_round_s(records),
-        budget_tokens=records.budget_tokens,
-        round_tokens=genesis.round_tokens,
-    )
-    return min(max_tokens, MAX_TOKENS)
 
 
 class Appointment(NamedTuple):
@@ -59,7 +40,7 @@ class Appointment(NamedTuple):
 
 
 class Schedule:
-    """One sealer's rounds, and what it knows about the time that its guests' updates take to arrive.
+    """One aggregator's rounds, and what it knows about the time that its guests' updates take to arrive.
 
     Its clock also runs while the machine is suspended, so it agrees with the guests' clocks afterward.
     """
@@ -76,7 +57,7 @@ class Schedule:
 
     @property
     def round_s(self) -> float:
-        """The length of this sealer's rounds. It exceeds the run's if closing a cohort takes too long."""
+        """The length of this aggregator's rounds. It exceeds the run's if closing a cohort takes too long."""
         # One slow close says little. It may have loaded the model, or the machine may have been suspended.
         return max(get_round_s(self._ledger.records), min(self._closing_times_s) / CLOSING_SHARE)
 

@@ -1,8 +1,8 @@
-"""Decide which guests a sealer takes, so that neither a crowd nor a flood of keys displaces those who work.
+"""Decide which guests an aggregator takes, so that neither a crowd nor a flood of keys displaces those who work.
 
 A guest needs a *slot* to submit updates. It keeps that from round to round, while it checks in and its updates are
 used. Slots that become free are drawn by lot among the guests that wait. Time is counted in closed cohorts, so no
-slot expires while the sealer sleeps. See docs/design/one-pc.md.
+slot expires while the aggregator sleeps. See docs/design/one-pc.md.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from dataclasses import dataclass, replace
 from blake3 import blake3
 
 from spikemesh.public.aggregator.schedule import FIRST_BYTES_PER_S
-from spikemesh.public.aggregator.traffic import AggregatorTraffic, Link
-from spikemesh.public.limits import MAX_NEW_KEYS
+from spikemesh.public.aggregator.traffic import AggregatorTraffic
+from spikemesh.public.limits import MAX_NEW_KEYS, MIN_GRACE_S
+from spikemesh.run.config.link import Link
 
 GRACE_ROUNDS = 3
-MIN_GRACE_S = 120.0
-"""A guest may be silent for this long, for example while it restarts."""
+"""A slot expires after this many rounds of silence, unless they are shorter than `MIN_GRACE_S`."""
 
 ENTRY_BYTES_PER_PARAMETER = 9
 """A newcomer downloads the initial weights and a snapshot before it can train."""
@@ -38,7 +38,7 @@ class _Slot:
 
 
 class Slots:
-    """The slots of one sealer.
+    """The slots of one aggregator.
 
     Args:
         secret: 32 bytes that guests cannot guess. Otherwise they could choose keys that win the lot.
@@ -61,7 +61,7 @@ class Slots:
 
     @property
     def holders(self) -> Collection[bytes]:
-        """The keys that have a slot, in the order in which they got it."""
+        """The keys that have a slot, in the order in which they got it. This view follows later changes."""
         return self._slots.keys()
 
     @property

@@ -1,20 +1,18 @@
-"""How many guests a sealer's connection carries. The sealer and the planner share this. See docs/design/one-pc.md."""
+"""How many guests an aggregator's connection carries. The aggregator and the planner share this. See docs/design/one-pc.md."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from dataclasses import dataclass
-from typing import NamedTuple
 
-from spikemesh.public.limits import compute_aggregate_fraction, estimate_delta_bytes
-from spikemesh.swarm.codec import Selection
+from spikemesh.public.signs import Selection
+from spikemesh.run.config.link import Link
+from spikemesh.run.costs.usage import PROTOCOL_OVERHEAD
+from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction, estimate_delta_bytes
 from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
 
-PROTOCOL_OVERHEAD = 0.1
-"""Packet headers, records and repeated downloads, as a fraction of the payload."""
-
 SERVED_COPIES = 3
-"""How often a sealer must upload an aggregate or a member's update, so that the guests can relay it to each other."""
+"""How often an aggregator must upload an aggregate or a member's update, so that the guests can relay it to each other."""
 
 DOWNLOAD_SHARE = 5 / 8
 """The guests deliver their updates within this share of a round, between the longest upload margin and the shortest."""
@@ -25,52 +23,23 @@ UPLOAD_SHARE = 0.9
 MIN_SLOTS = 4
 """Even a link that is too slow for its rounds has these slots. Its guests then spend time waiting for the aggregates."""
 
-MIN_LINK_MBIT = 0.1
-MAX_LINK_MBIT = 1e6
-
-
-class Link(NamedTuple):
-    """The speeds of a connection, in Mbit/s."""
-
-    download_mbit: float
-    upload_mbit: float
-
-    def __str__(self) -> str:
-        return f"{self.download_mbit:g}/{self.upload_mbit:g}"
-
-
-HOME_LINK = Link(100, 20)
-FAST_LINK = Link(1000, 1000)
-
-
-def parse_link(text: str) -> Link:
-    """Parse "DOWN/UP", or raise `ValueError`."""
-    download, _, upload = text.partition("/")
-    try:
-        link = Link(float(download), float(upload))
-    except ValueError:
-        raise ValueError(f"expected the download and upload speeds in Mbit/s, such as {HOME_LINK}") from None
-    if not all(MIN_LINK_MBIT <= mbit <= MAX_LINK_MBIT for mbit in link):
-        raise ValueError(f"expected speeds from {MIN_LINK_MBIT} to {MAX_LINK_MBIT:,.0f} Mbit/s")
-    return link
-
 
 @dataclass(frozen=True, kw_only=True)
 class AggregatorTraffic:
-    """One sealer's traffic in a round of `round_s`, during which the members publish `member_bytes` of updates."""
+    """One aggregator's traffic in a round of `round_s`, during which the members publish `member_bytes` of updates."""
 
     num_coordinates: int
-    num_sealers: int
+    num_aggregators: int
     round_s: float
     member_bytes: float = 0.0
 
     def estimate_bytes(self, num_guests: int) -> tuple[float, float]:
-        """Return the download and the least upload of a sealer with this many guests, including the overhead."""
-        aggregate_bytes = estimate_delta_bytes(self.num_coordinates, compute_aggregate_fraction(self.num_sealers))
-        num_others = self.num_sealers - 1
+        """Return the download and the least upload of an aggregator with this many guests, including the overhead."""
+        aggregate_bytes = estimate_delta_bytes(self.num_coordinates, compute_aggregate_fraction(self.num_aggregators))
+        num_others = self.num_aggregators - 1
         received_bytes = num_guests * Selection().count_bytes(self.num_coordinates) + num_others * aggregate_bytes
         num_copies = min(SERVED_COPIES, num_guests + num_others)
-        # A guest relays less than it downloads, by the size of its own update. Its sealer supplies the difference.
+        # A guest relays less than it downloads, by the size of its own update. Its aggregator supplies the difference.
         upload_bytes = max(received_bytes, num_copies * aggregate_bytes) + num_copies * self.member_bytes
         download_bytes = received_bytes + self.member_bytes
         return (1 + PROTOCOL_OVERHEAD) * download_bytes, (1 + PROTOCOL_OVERHEAD) * upload_bytes

@@ -1,10 +1,8 @@
-"""Keep a guest in touch with a sealer, which says when its round ends, and deliver its updates in the background.
+"""A guest, from its first application for a slot until its node stops.
 
-A guest asks a sealer several times per round. It offers the update in its outbox, or else only *checks in*. Either way,
-the `Receipt` says when the next update is due, how large it may be, and what has become of the earlier ones.
-
-The guest asks the sealers in the order of its `AggregatorChoice`, until one has a slot for it. Training pauses while
-there is an `Obstacle`.
+A guest takes several *turns* per round. In each, it offers the update in its outbox to an aggregator, or else only
+*checks in*. The `Receipt` says when the next update is due, how large it may be, and what has become of the earlier
+ones. The guest then chooses its next `State`, which the training loop reads through `GuestRounds`.
 """
 
 from __future__ import annotations
@@ -12,129 +10,115 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from typing import Literal
+from enum import Enum, auto
+from typing import NamedTuple
 
-from spikemesh.errors import DuplicateKey
+from spikemesh.errors import DuplicateKey, PeerUnreachable
 from spikemesh.notices import Code, Notice
-from spikemesh.public.aggregator.queue import find_rejection
-from spikemesh.public.aggregator.schedule import get_round_s
 from spikemesh.public.guest.choice import AggregatorChoice
+from spikemesh.public.guest.contact import Contact
+from spikemesh.public.guest.outbox import Outbox
 from spikemesh.public.guest.sent_updates import SentUpdates
+from spikemesh.public.guest.state import Applying, Delivering, Idle, Obstacle, Starting, State, Training, Waiting
+from spikemesh.public.limits import MIN_GRACE_S, find_rejection, get_round_s
+from spikemesh.public.protocol import Receipt, Rejection
 from spikemesh.swarm.clock import give_up_after
-from spikemesh.swarm.codec import PART_BYTES, Receipt, Rejection, Submission
+from spikemesh.swarm.codec import PART_BYTES
 from spikemesh.swarm.crdt import Record, RecordSet, derive_aggregate_key
 from spikemesh.swarm.events import describe_damaged_file
-from spikemesh.swarm.sync.backend import NodeContext
-from spikemesh.swarm.sync.repair import name_blob
+from spikemesh.swarm.node import Node
 from spikemesh.utils.files.scratch import Blob
 
-POLLS_PER_ROUND = 4
+TURNS_PER_ROUND = 4
 MAX_POLL_S = 15.0
-"""A guest asks this often, so it soon notices that its sealer has gone, has restarted or has moved the due time."""
+"""A guest asks this often, so it soon notices that its aggregator has gone, has restarted or has moved the due time."""
 
 FLUSH_POLL_S = 0.1
 
 PATIENCE_ROUNDS = 2
-"""How long a guest trains on without a sealer, and how long it waits for the transfer of an update or of its aggregate."""
+"""How long a guest trains on without an answer, and how long it waits for the transfer of an update or an aggregate."""
 
 MIN_TRANSFER_PATIENCE_S = 30.0
 """On a slow link, even a small transfer takes many of the shortest rounds."""
 
-Obstacle = Literal["unreachable", "full", "behind", "undelivered", "unused"]
-"""Why a guest pauses: no sealer answers, has a slot, downloads its last update, or uses its updates.
+SMALL_MODEL_BYTES = 4_000_000
+"""A newcomer downloads such a model before it has a slot, which would expire sooner than its trainer can start."""
 
-A guest is "behind" while it lacks several aggregates. That also slows a run down to what its sealer can upload.
-"""
+MAX_UNANSWERED = 5
+"""A newcomer that never reaches an aggregator stops asking after this many tries. Fewer can fail in a crowd."""
+
+REMINDER_PERIOD_S = 600.0
 
 
-class Submitter:
-    """A guest's side of the rounds. Any thread may read its properties and attributes.
+class _Need(Enum):
+    """What the node needs a slot for."""
 
-    Args:
-        submit: Sends a submission to the sealer with this key. Returns its receipt, or None if it does not answer.
-        is_guest: Returns whether the node is a guest now.
+    NOTHING = auto()
+    STARTING = auto()
+    TRAINING = auto()
+
+
+class _Answer(NamedTuple):
+    aggregator: bytes
+    receipt: Receipt
+
+
+class Guest:
+    """A node's side as a guest. It stays `Idle` while the node has another role.
+
+    Call the methods in the node's event loop. Any thread may read the attributes.
 
     Attributes:
+        state: What the guest is doing.
         max_bytes: The size that the next update may have.
-        has_trainer: Whether `set_training` has been called.
-        sent: What has become of this guest's updates.
+        outbox: The last update.
+        sent: What has become of the delivered updates.
     """
 
-    def __init__(
-        self,
-        context: NodeContext,
-        submit: Callable[[bytes, Submission], Awaitable[Receipt | None]],
-        is_guest: Callable[[], bool],
-    ) -> None:
-        self._context = context
-        self._now_s = context.clock.boottime_s
-        self._submit = submit
-        self._is_guest = is_guest
-        self._is_training = False
-        self._has_news = asyncio.Event()
-        self._due_s = math.inf  # When the next update is due. It is infinite while the guest has no slot.
-        self._holder: bytes | None = None  # The sealer that has taken the newest update, and has not judged it yet.
-        self._choice = AggregatorChoice(context.identity.id)
-        self._served_s = self._now_s()  # When the guest last had a slot and nothing to deliver, or needed no slot.
-        self._asked_s = math.inf  # When the guest sent the first of the requests that no sealer has answered.
-        self._obstacle: Obstacle | None = None
-        self._num_lacking = 0  # The number of aggregates that the last sealer to answer had, and this node did not.
-        self._resume_s = -math.inf  # When the pause for unused updates ends.
-        self._start_time_s = context.clock.time_s()
-        self._answered = set[bytes]()  # The sealers that have answered this process.
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.state: State = Idle()
         self.max_bytes = PART_BYTES
-        self.has_trainer = False
+        self.outbox = Outbox(node)
         self.sent = SentUpdates(self._handle_outcome)
-        context.admission.switch_listeners.append(self._follow_admin)
 
-    def _follow_admin(self, old: RecordSet, new: RecordSet) -> None:
-        """End a pause for unused updates after new settings or a rollback, which may have removed its cause."""
-        is_rolled_back = new.manifest.body.rollback_id != old.manifest.body.rollback_id
-        if is_rolled_back or new.roster.settings != old.roster.settings:
-            self._choice = AggregatorChoice(self._context.identity.id)
-            self._resume_s = -math.inf
-            self._has_news.set()
+        self._need = _Need.NOTHING
+        self._has_news = asyncio.Event()
+        self._contact = Contact(node)
+        self._choice = AggregatorChoice(node.id)
+        self._holder: bytes | None = None  # The aggregator that has the newest update, and has not judged it yet.
+        self._num_tries_left: float = MAX_UNANSWERED
 
-    @property
-    def obstacle(self) -> Obstacle | None:
-        """Why training must pause, or None if it need not."""
-        now_s = self._now_s()
-        if now_s < self._resume_s:
-            return "unused"
-        # A request to a sleeping sealer can take several rounds to fail, so this does not wait for its result.
-        if now_s - self._asked_s >= PATIENCE_ROUNDS * self._round_s:
-            return "unreachable"
-        return self._obstacle
+        # The times after which there is an obstacle, or after which it is gone.
+        self._unreachable_timer: asyncio.TimerHandle | None = None
+        self._delivery_start_s = node.clock.boottime_s()
+        self._pause_end_s = -math.inf
+
+        node.admission.switch_listeners.append(self._follow_admin)
 
     @property
-    def remaining_s(self) -> float:
-        """The time until the next update is due. It is infinite without a slot, and until the last is delivered."""
-        if self._context.ledger.outbox.unsent is not None or self.obstacle is not None:
-            return math.inf
-        return self._due_s - self._now_s()
+    def round_s(self) -> float:
+        return get_round_s(self.node.ledger.records)
 
-    @property
-    def _round_s(self) -> float:
-        return get_round_s(self._context.ledger.records)
+    # --- What the node and its training loop call
 
-    @property
-    def _transfer_patience_s(self) -> float:
-        return max(PATIENCE_ROUNDS * self._round_s, MIN_TRANSFER_PATIENCE_S)
+    async def download_with_slot(self, download: Callable[[], Awaitable[None]]) -> None:
+        """Wait until this newcomer has a slot, and keep that while it awaits `download`, and until it trains.
 
-    def set_training(self, is_training: bool) -> None:
-        """Say whether the node trains. One that does not must leave its slot to others."""
-        self.has_trainer = True
-        if is_training != self._is_training:
-            self._is_training = is_training
-            self._served_s = self._now_s()
-            self._has_news.set()
-
-    async def add(self, record: Record, delta: Blob) -> None:
-        """Store an update durably, and return without waiting for a sealer. The outbox must be empty."""
-        await self._context.admission.change(self._context.ledger.add_to_outbox, record, delta)
-        self._holder = None
-        self._served_s = self._now_s()
-        self._has_news.set()
+        Raises:
+            PeerUnreachable: If no aggregator answers, and the caller should try again.
+        """
+        if self.node.role != "guest" or self.node.ledger.genesis.init_bytes <= SMALL_MODEL_BYTES:
+            await download()
+            return
+        self._need = _Need.STARTING
+        await self._wait_for_slot()
+        checking_in = asyncio.ensure_future(self._take_turns())
+        try:
+            await download()
+        finally:
+            checking_in.cancel()
+            await asyncio.wait([checking_in])
 
     async def run(self) -> None:
         """Check in and deliver updates until canceled, beginning with that of the last session.
@@ -142,150 +126,242 @@ class Submitter:
         Raises:
             DuplicateKey: If a node that has started earlier trains with the same key.
         """
-        ledger = self._context.ledger
-        if not ledger.genesis.is_public:
-            return
-        await self._context.has_started.wait()
-        while True:
-            self._has_news.clear()
-            has_update = ledger.outbox.unsent is not None or self._holder is not None
-            if has_update or (self._is_training and self._is_guest() and self.obstacle != "unused"):
-                await self._poll()
-            else:
-                self._due_s = math.inf
-                self._served_s = self._now_s()
-                self._asked_s = math.inf
-                self._obstacle = None
-            if self._is_guest():
-                self._read_credit()
-            self.sent.expire(self._now_s())
-            if has_update or self._is_training or self.sent.is_waiting:
-                async with give_up_after(min(self._round_s / POLLS_PER_ROUND, MAX_POLL_S)):
-                    await self._has_news.wait()
-            else:
-                await self._has_news.wait()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._contact.redial_forever())
+            if self._need is not _Need.STARTING:  # A newcomer must keep its slot while it catches up.
+                await self.node.context.has_started.wait()
+            await self._take_turns()
+
+    def set_training(self, is_training: bool) -> None:
+        """Say whether the node trains. One that does not must leave its slot to others."""
+        need = _Need.TRAINING if is_training else _Need.NOTHING
+        if need is not self._need:
+            self._need = need
+            self._delivery_start_s = self.node.clock.boottime_s()
+            self._has_news.set()
+
+    async def deliver(self, record: Record, delta: Blob) -> None:
+        """Store an update durably, and return without waiting for an aggregator. The outbox must be empty."""
+        await self.outbox.put(record, delta)
+        self._holder = None
+        self._delivery_start_s = self.node.clock.boottime_s()
+        if not isinstance(self.state, Waiting):
+            self._enter(Delivering())
+        self._has_news.set()
 
     async def flush(self, timeout_s: float) -> None:
-        """After `run` was canceled, deliver the unsent update. Give up at once if no sealer takes it."""
-        self._is_training = False
+        """After `run` was canceled, deliver the unsent update. Give up at once if no aggregator takes it."""
+        self._need = _Need.NOTHING
         async with give_up_after(timeout_s):
-            while self._context.ledger.outbox.unsent is not None:
-                await self._poll()
+            while self.outbox.unsent is not None:
+                await self._take_turn()
                 if self._holder is None:
                     return
-                await self._context.clock.sleep(FLUSH_POLL_S)
+                await self.node.clock.sleep(FLUSH_POLL_S)
 
-    async def _poll(self) -> None:
-        """Offer the unsent update or check in, and do what the receipt says."""
-        context = self._context
-        ledger = context.ledger
-        record = ledger.outbox.unsent
-        if record is not None and not self._is_deliverable(record):
-            self._due_s = math.inf
-            self.sent.count_unused(find_rejection(record.body, ledger.records) or Rejection.LOST)
-            await context.admission.change(ledger.empty_outbox)
-            record = None
+    # --- The states
 
-        self._asked_s = min(self._asked_s, self._now_s())
-        receipt = await self._find_slot(record)
-        if receipt is None or receipt.state == "full":
-            self._due_s = math.inf
-            if receipt is not None:
-                self._obstacle = "full"
-            return
+    def _enter(self, state: State) -> None:
+        self.state = Waiting(Obstacle.UNUSED) if self._is_pausing() else state
 
-        # A round that is overdue, for example because of a long step, must not be put off again and again.
-        if record is not None or self._now_s() < self._due_s:
-            self._due_s = self._now_s() + receipt.due_s
-        self.max_bytes = receipt.max_bytes
-        if record is not None and receipt.state in ("queued", "judged"):
-            await context.admission.change(ledger.empty_outbox)
-            record = None
-        if record is None:
-            self._served_s = self._now_s()
-        self._obstacle = "undelivered" if self._is_delivery_late() else None
-        if self._num_lacking * self._round_s > self._transfer_patience_s:
-            self._obstacle = "behind"
-            self._due_s = math.inf
+    def _is_pausing(self) -> bool:
+        return self.node.clock.boottime_s() < self._pause_end_s
+
+    def _needs_slot(self) -> bool:
+        return self._need is not _Need.NOTHING and self.node.role == "guest" and not self._is_pausing()
+
+    def _choose_state(self, answer: _Answer | None) -> State:
+        """Return the state after a turn in which the guest got this answer, or none."""
+        has_update = self.outbox.unsent is not None
+        if not has_update and not self._needs_slot():
+            return Idle()
+        if answer is None:
+            if self._has_patience_ended():
+                return Waiting(Obstacle.UNREACHABLE)
+            if isinstance(self.state, Waiting) and self.state.obstacle is not Obstacle.UNUSED:
+                return self.state  # Only an answer can show that such an obstacle is gone.
+            return Delivering() if has_update else Applying()
+        if answer.receipt.state == "full":
+            return Waiting(Obstacle.FULL)
+        if self._need is _Need.STARTING:
+            return Starting()
+        if self._count_lacking(answer) * self.round_s > self._transfer_patience_s:
+            return Waiting(Obstacle.BEHIND)
+        if has_update:
+            return Waiting(Obstacle.UNDELIVERED) if self._is_delivery_late() else Delivering()
+        now_s = self.node.clock.boottime_s()
+        if isinstance(self.state, Training) and self.state.due_s <= now_s:
+            return self.state  # A round that is overdue, such as after a long step, must not be put off again.
+        return Training(due_s=now_s + answer.receipt.due_s)
+
+    @property
+    def _transfer_patience_s(self) -> float:
+        return max(PATIENCE_ROUNDS * self.round_s, MIN_TRANSFER_PATIENCE_S)
 
     def _is_delivery_late(self) -> bool:
-        return self._now_s() - self._served_s > self._transfer_patience_s
+        waited_s = self.node.clock.boottime_s() - self._delivery_start_s
+        return self.outbox.unsent is not None and waited_s > self._transfer_patience_s
 
-    def _is_deliverable(self, record: Record) -> bool:
-        """Return whether an update could still count. Its node may have a new key, or may have become a member."""
-        context = self._context
-        ledger = context.ledger
-        body = record.body
-        if not ledger.store.blobs.has(body.delta_hash):
-            context.events.emit(describe_damaged_file(name_blob(ledger, body.delta_hash), "This update is dropped"))
-            return False
-        is_current = body.rollback_id == ledger.manifest.body.rollback_id and not ledger.records.is_budget_spent
-        return is_current and body.signer == context.identity.id and self._is_guest()
+    def _count_lacking(self, answer: _Answer) -> int:
+        """Return how many aggregates the answering aggregator has published that this node does not have."""
+        own_seq = self.node.ledger.records.find_max_seq(derive_aggregate_key(answer.aggregator))
+        return answer.receipt.aggregate_seq - own_seq
 
-    async def _find_slot(self, record: Record | None) -> Receipt | None:
-        """Ask one sealer after the other, until one is not full. Return the last receipt, or None if none answers."""
-        submission = Submission(record=None if record is None else record.wire, start_time_s=self._start_time_s)
-        sealers = self._choice.rank(self._context.ledger.roster.sealers)
-        # Only the holder knows the outcome, and a second sealer must not get an update that the first is downloading.
-        sealers.sort(key=lambda sealer: sealer != self._holder)
+    # --- Turns
 
-        last_receipt = None
+    async def _wait_for_slot(self) -> None:
+        """Take turns until the guest has a slot. If no aggregator has ever answered, other peers may have the model."""
+        clock = self.node.clock
+        next_reminder_s = -math.inf
+        while await self._take_turn() is not None:
+            if isinstance(self.state, Starting):
+                return
+            self._num_tries_left = math.inf  # The run is full, and an aggregator's sleep must not let the crowd in.
+            if clock.boottime_s() >= next_reminder_s:
+                next_reminder_s = clock.boottime_s() + REMINDER_PERIOD_S
+                self.node.events.emit(_describe_wait_for_slot())
+            await clock.sleep(self._turn_s)
+        self._num_tries_left -= 1
+        if self._num_tries_left > 0:
+            raise PeerUnreachable("no aggregator answers")
+
+    @property
+    def _turn_s(self) -> float:
+        """The time between two turns. A newcomer only needs to take part in every lot, and to keep its slot."""
+        if self._need is _Need.STARTING:
+            return min(self.round_s, MIN_GRACE_S) / 2
+        return min(self.round_s / TURNS_PER_ROUND, MAX_POLL_S)
+
+    async def _take_turns(self) -> None:
+        while True:
+            self._has_news.clear()
+            await self._take_turn()
+            if isinstance(self.state, Idle) and self._need is _Need.NOTHING and not self.sent.is_waiting:
+                await self._has_news.wait()
+            else:
+                async with give_up_after(self._turn_s):
+                    await self._has_news.wait()
+
+    async def _take_turn(self) -> _Answer | None:
+        """Offer the unsent update or check in, if there is a reason to. Then move on to the next state."""
+        await self._drop_undeliverable()
+        if isinstance(self.state, Idle):
+            self._enter(self._choose_state(None))
+        answer = None
+        if self.outbox.unsent is not None or self._holder is not None or self._needs_slot():
+            answer = await self._ask_aggregators()
+        else:
+            self._stop_unreachable_timer()
+        if self.node.role == "guest":
+            self._read_credit()
+        self.sent.expire(self.node.clock.boottime_s())
+        self._enter(self._choose_state(answer))
+        return answer
+
+    async def _drop_undeliverable(self) -> None:
+        """Empty the outbox if its update cannot count. The node may have a new key, or may have become a member."""
+        record = self.outbox.unsent
+        if record is None:
+            return
+        node = self.node
+        records = node.ledger.records
+        is_current = record.body.rollback_id == records.manifest.body.rollback_id and not records.is_budget_spent
+        if is_current and record.body.signer == node.id and node.role == "guest":
+            # Damage is one reason why a delivery is late. Reading the delta in every turn would cost too much.
+            if await self.outbox.has_delta(record, verify=self._is_delivery_late()):
+                return
+            node.events.emit(describe_damaged_file("the delta in the outbox", "This update is dropped"))
+        self.sent.count_unused(find_rejection(record.body, records) or Rejection.LOST)
+        await self.outbox.clear()
+
+    async def _ask_aggregators(self) -> _Answer | None:
+        """Ask one aggregator after the other, until one is not full. Return the last answer, if there is any."""
+        # A request to a sleeping aggregator can take several rounds to fail, so the pause does not wait for its result.
+        if self._unreachable_timer is None:
+            loop = asyncio.get_running_loop()
+            unreachable = Waiting(Obstacle.UNREACHABLE)
+            self._unreachable_timer = loop.call_later(PATIENCE_ROUNDS * self.round_s, self._enter, unreachable)
+
+        # Only the holder knows the outcome, and no other aggregator may get an update that the holder is downloading.
+        aggregators = self._choice.rank(self._contact.list_aggregators())
+        aggregators.sort(key=lambda aggregator: aggregator != self._holder)
         self._holder = None
-        for sealer in sealers:
-            receipt = await self._submit(sealer, submission)
+        record = self.outbox.unsent
+        answer = None
+        for aggregator in aggregators:
+            receipt = await self._contact.ask(aggregator, record)
             if receipt is None:
                 continue
-            last_receipt = receipt
-            self._asked_s = math.inf
-            self._check_for_copy(sealer, receipt)
-            self._read_receipt(sealer, receipt, record)
+            self._stop_unreachable_timer()
+            if self._contact.has_seen_copy and self._need is _Need.TRAINING:
+                raise DuplicateKey(f"another node also trains with the key {self.node.id.hex()[:10]}")
+            answer = _Answer(aggregator, receipt)
+            await self._read_answer(answer, record)
             if receipt.state != "full":
                 break
-        return last_receipt
+        return answer
 
-    def _check_for_copy(self, sealer: bytes, receipt: Receipt) -> None:
-        """Raise `DuplicateKey` if an older process has asked `sealer` with this key since this one last did."""
-        if self._is_training and sealer in self._answered and receipt.follows_older_process:
-            raise DuplicateKey(f"another node also trains with the key {self._context.identity.id.hex()[:10]}")
-        self._answered.add(sealer)
+    def _has_patience_ended(self) -> bool:
+        timer = self._unreachable_timer
+        return timer is not None and asyncio.get_running_loop().time() >= timer.when()
 
-    def _read_receipt(self, sealer: bytes, receipt: Receipt, record: Record | None) -> None:
-        self._num_lacking = receipt.aggregate_seq - self._context.ledger.records.find_max_seq(
-            derive_aggregate_key(sealer)
-        )
+    def _stop_unreachable_timer(self) -> None:
+        if self._unreachable_timer is not None:
+            self._unreachable_timer.cancel()
+        self._unreachable_timer = None
+
+    async def _read_answer(self, answer: _Answer, offered: Record | None) -> None:
+        aggregator, receipt = answer
+        if receipt.state != "full":
+            self.max_bytes = receipt.max_bytes
         if receipt.state in ("downloading", "queued"):
-            self._holder = sealer
+            self._holder = aggregator
         if receipt.state == "later" and self._is_delivery_late():
-            self._choice.leave(sealer)
-        if record is not None and receipt.state in ("queued", "judged"):
+            self._choice.leave(aggregator)
+        if offered is not None and receipt.state in ("queued", "judged"):
             # The update's cohort closes before the next update is due.
-            deadline_s = self._now_s() + receipt.due_s + self._transfer_patience_s
-            self.sent.add(record.body.seq, sealer, deadline_s)
+            deadline_s = self.node.clock.boottime_s() + receipt.due_s + self._transfer_patience_s
+            self.sent.add(offered.body.seq, aggregator, deadline_s)
+            await self.outbox.clear()
         for outcome in receipt.outcomes:
-            if outcome.rejection is not None and outcome.rejection != Rejection.SCALED_DOWN:  # Its aggregate says that.
+            if outcome.rejection not in (None, Rejection.SCALED_DOWN):  # The aggregate says that too.
                 self.sent.reject(outcome.seq, outcome.rejection)
 
-    def _read_credit(self) -> None:
-        ledger = self._context.ledger
-        records = ledger.records
-        key = self._context.identity.id
-        max_seq = records.find_max_seq(key)
-        unsent = ledger.outbox.unsent
-        if (
-            unsent is None or unsent.body.seq > max_seq
-        ):  # Otherwise an aggregate has overtaken the receipt for its update.
-            entry = records.guests.get(key)
-            weight = entry.weight if entry is not None and entry.num_updates else 1.0
-            self.sent.credit(records.count_credit(key).num_updates, max_seq, weight)
+    # --- Unused updates
 
-    def _handle_outcome(self, seq: int, sealer: bytes, rejection: Rejection | None) -> None:
-        context = self._context
-        num_rounds = self._choice.add_outcome(sealer, rejection, num_sealers=len(context.ledger.roster.sealers))
+    def _read_credit(self) -> None:
+        records = self.node.ledger.records
+        key = self.node.id
+        max_seq = records.find_max_seq(key)
+        unsent = self.outbox.unsent
+        if unsent is not None and unsent.body.seq <= max_seq:  # An aggregate has overtaken the receipt for its update.
+            return
+        entry = records.guests.get(key)
+        weight = entry.weight if entry is not None and entry.num_updates else 1.0
+        self.sent.credit(records.count_credit(key).num_updates, max_seq, weight)
+
+    def _handle_outcome(self, seq: int, aggregator: bytes, rejection: Rejection | None) -> None:
+        node = self.node
+        num_rounds = self._choice.add_outcome(aggregator, rejection, num_aggregators=len(node.ledger.roster.sealers))
         if rejection is None:
-            self._resume_s = -math.inf
+            self._pause_end_s = -math.inf
             return
         if num_rounds:
-            self._resume_s = self._now_s() + num_rounds * self._round_s
-        # A single case is harmless. `run.monitor.health` warns if this goes on.
+            self._pause_end_s = node.clock.boottime_s() + num_rounds * self.round_s
+        # A single case is harmless. `public.status` warns if this continues.
         text = f"update {seq} of this guest was not used ({rejection})"
-        context.events.emit(Notice.debug(Code.OWN_UPDATE_UNUSED, text, seq=seq, reason=str(rejection)))
+        node.events.emit(Notice.debug(Code.OWN_UPDATE_UNUSED, text, seq=seq, reason=str(rejection)))
+
+    def _follow_admin(self, old: RecordSet, new: RecordSet) -> None:
+        """End a pause for unused updates after new settings or a rollback, which may have removed its cause."""
+        is_rolled_back = new.manifest.body.rollback_id != old.manifest.body.rollback_id
+        if is_rolled_back or new.roster.settings != old.roster.settings:
+            self._choice = AggregatorChoice(self.node.id)
+            self._pause_end_s = -math.inf
+            self._has_news.set()
+
+
+def _describe_wait_for_slot() -> Notice:
+    text = "the run is full, so this node waits for a slot. It neither trains nor downloads the model"
+    hint = "Leave this running, and it starts by itself. Free slots are drawn by lot in each round."
+    return Notice.warning(Code.WAITING_FOR_SLOT, text, hint=hint)

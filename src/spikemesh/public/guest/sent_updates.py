@@ -1,8 +1,8 @@
 """Find out what has become of a guest's updates.
 
-An update is used only once an aggregate credits it, whatever its sealer says. If neither that nor a rejection arrives
-in time, it is lost. This covers a sealer that was killed, one that drops updates, and one whose aggregates reach
-nobody.
+An update is used only once an aggregate credits it, whatever its aggregator says. If neither that nor a rejection
+arrives in time, it is lost. This covers an aggregator that was killed, one that drops updates, and one whose aggregates
+reach nobody.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from spikemesh.public.screening.cohort import NEGLIGIBLE_WEIGHT
-from spikemesh.swarm.codec import Rejection
+from spikemesh.public.limits import NEGLIGIBLE_WEIGHT
+from spikemesh.public.protocol import Rejection
 
 MAX_REMEMBERED = 512
 """This exceeds the number of updates that can be on their way, even with the shortest rounds."""
@@ -19,7 +19,7 @@ MAX_REMEMBERED = 512
 
 @dataclass
 class _Sent:
-    sealer: bytes
+    aggregator: bytes
     deadline_s: float
     is_unused: bool = False
 
@@ -28,7 +28,7 @@ class SentUpdates:
     """The updates that a guest has made since its node started.
 
     Args:
-        on_outcome: Is called with an update's sequence number, its sealer, and why it was not used or else None.
+        on_outcome: Is called with an update's sequence number, its aggregator, and why it was not used or else None.
 
     Attributes:
         num_unused: How many of them do not count.
@@ -53,9 +53,9 @@ class SentUpdates:
         """Return the sequence numbers of the delivered updates whose outcome is still unknown."""
         return [seq for seq, sent in self._uncredited.items() if not sent.is_unused]
 
-    def add(self, seq: int, sealer: bytes, deadline_s: float) -> None:
-        """Note that `sealer` has an update, which is lost if it has no outcome by the deadline."""
-        self._uncredited[seq] = _Sent(sealer, deadline_s)
+    def add(self, seq: int, aggregator: bytes, deadline_s: float) -> None:
+        """Note that `aggregator` has an update, which is lost if it has no outcome by the deadline."""
+        self._uncredited[seq] = _Sent(aggregator, deadline_s)
         if len(self._uncredited) > MAX_REMEMBERED:
             del self._uncredited[next(iter(self._uncredited))]
 
@@ -65,7 +65,7 @@ class SentUpdates:
         if sent is not None and not sent.is_unused:
             sent.is_unused = True
             self.count_unused(reason)
-            self._on_outcome(seq, sent.sealer, reason)
+            self._on_outcome(seq, sent.aggregator, reason)
 
     def count_unused(self, reason: Rejection) -> None:
         self.num_unused += 1
@@ -76,7 +76,7 @@ class SentUpdates:
         """Note that the run's aggregates hold `num_credited` updates of this guest, and list it up to `max_seq`.
 
         With a negligible `weight` in the newest aggregate, the new updates are reported as unused. The guest still
-        keeps its sealer and trains, because this also happens to a very fast card, which adds more than any other.
+        keeps its aggregator and trains, because this also happens to a very fast card, which adds more than any other.
         """
         num_new = max(0, num_credited - self._num_credited)
         self._num_credited = num_credited
@@ -89,7 +89,7 @@ class SentUpdates:
                 self.count_unused(Rejection.SCALED_DOWN)
             else:
                 self.num_unused_in_a_row = 0
-            self._on_outcome(seq, sent.sealer, None)
+            self._on_outcome(seq, sent.aggregator, None)
 
     def expire(self, now_s: float) -> None:
         for seq, sent in self._uncredited.items():

@@ -1,6 +1,5 @@
-"""Add up the updates of a sealer's guests into one update, an *aggregate*, and screen out those that do not help.
+"""Turn a cohort into an aggregate, and screen out the updates that do not help.
 
-The package has only the arithmetic, and uses no network or clock. Start with `aggregator`, which calls the other
-modules in turn. `public.aggregator.aggregator` collects the updates and publishes the aggregates. See
-docs/design/aggregation.md.
+The package has only the arithmetic, and uses no network or clock. Start with `Screening.close_cohort` in `screening`,
+which applies the rules in turn. See docs/design/aggregation.md.
 """

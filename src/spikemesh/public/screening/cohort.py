@@ -9,13 +9,14 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
+from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.copies import Fingerprint
 from spikemesh.public.screening.loss_test import Share
 from spikemesh.public.screening.peers import RecentUpdates, TypicalUpdate, find_typical
 from spikemesh.public.screening.reputations import Reputations
 from spikemesh.public.screening.scores import Measurement
 from spikemesh.public.screening.vectors import Clipped, TimesLr
-from spikemesh.swarm.codec import Rejection, SignDelta
+from spikemesh.public.signs import SignDelta
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import AggregateEntry, Update
 from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
@@ -29,9 +30,6 @@ NEW_KEY_RATIO = 0.5
 
 MIN_NEW_KEY_FACTOR = 1 / 3
 """They are scaled down by at most this factor. Further ones are rejected, so that they learn of it."""
-
-NEGLIGIBLE_WEIGHT = 1 / 4
-"""An update that is scaled down further than this is reported as unused, although it is in the aggregate."""
 
 
 class Submitted(NamedTuple):
@@ -81,7 +79,7 @@ def clip(
     shares = {}
     for key, num_lookalikes in lookalikes.items():
         measurement = cohort.measurements[key]
-        # Without the square, one source would count fully at each sealer, and more than that under added noise.
+        # Without the square, one source would count fully at each aggregator, and more than that under added noise.
         max_rms = cohort.unit * typical.size_limit * cohort.reputations.compute_trust(key) / num_lookalikes**2
         rms = np.sqrt(measurement.squares / lengths)
         factors = np.where(measurement.is_uphill, 0.0, max_rms / np.maximum(rms, max_rms))
@@ -98,13 +96,13 @@ def clip(
 
 
 def limit_new_keys(
-    cohort: Cohort, shares: Mapping[bytes, Share], typical: TypicalUpdate, num_sealers: int
+    cohort: Cohort, shares: Mapping[bytes, Share], typical: TypicalUpdate, num_aggregators: int
 ) -> dict[bytes, Share]:
     """Bound what all new keys together add to the aggregate, while any established key is active."""
     num_peers = len(cohort.get_peers())
     if not num_peers:
         return dict(shares)
-    allowed_size = max(NEW_KEY_RATIO * typical.size * num_peers / num_sealers, typical.size_limit)
+    allowed_size = max(NEW_KEY_RATIO * typical.size * num_peers / num_aggregators, typical.size_limit)
 
     new_keys = [key for key in shares if not cohort.reputations.get(key).is_established]
     total_size = sum(shares[key].size for key in new_keys)
@@ -135,7 +133,7 @@ def give_credit(
 
 
 def find_delay(cohort: Cohort) -> float:
-    """Return the typical delay that this sealer's guests report. New keys count only if all of them are new."""
+    """Return the typical delay that this aggregator's guests report. New keys count only if all of them are new."""
     keys = [guest.key for guest in cohort.reputations.get_established(cohort.updates)] or list(cohort.updates)
     return find_typical((cohort.updates[key].update.delay or 0.0 for key in keys), expected=0.0)
 

@@ -19,7 +19,7 @@ Losses = npt.NDArray[np.float64]
 
 @dataclass(frozen=True, kw_only=True)
 class ScreeningModel:
-    """The functions with which a sealer screens its guests' updates.
+    """The functions with which an aggregator screens its guests' updates.
 
     `compute_gradient` and `compare_losses` block, and run in a background thread. Each call draws a fresh sample of
     data that guests cannot predict. They raise a `SpikemeshError` if they cannot measure now, such as during an outage.

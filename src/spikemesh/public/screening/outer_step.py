@@ -1,4 +1,4 @@
-"""A sealer's outer optimizer, which turns the mean of its guests' updates into an aggregate.
+"""An aggregator's outer optimizer, which turns the mean of its guests' updates into an aggregate.
 
     remainder += outer_lr * (the mean, with each matrix orthogonalized)
     aggregate       = quantize(the top k values of remainder)
@@ -130,7 +130,7 @@ class OuterStep:
         """Take an outer step, and compress it.
 
         Args:
-            total: The sum [A] of this sealer's updates.
+            total: The sum [A] of this aggregator's updates.
             length: Multiplies the step and `previous`.
             previous: The remainder [A] after the last aggregate, which stays unchanged. None stands for zeros.
             num_workers: The number of workers in the whole run.

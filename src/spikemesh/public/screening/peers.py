@@ -1,7 +1,7 @@
 """Find what is typical of an update in the current round. All limits of screening follow from that.
 
-The *peers* are the established keys of this cohort and of each sealer's latest aggregate. The *size* of an update is
-its norm over that of a member's round at the current learning rate, so it does not change with the schedule.
+The *peers* are the established keys of this cohort and of each aggregator's latest aggregate. The *size* of an update
+is its norm over that of a member's round at the current learning rate, so it does not change with the schedule.
 """
 
 from __future__ import annotations
@@ -66,9 +66,9 @@ def count_effective_workers(sizes: Collection[float]) -> float:
 
 
 class RecentUpdates:
-    """The latest update of each member and the latest aggregate of each sealer, if it arrived in the last two rounds.
+    """The latest update of each member and the latest aggregate of each aggregator, if it arrived in the last two rounds.
 
-    One round would not do, because another sealer's aggregate may arrive just before one cohort and just after the
+    One round would not do, because another aggregator's aggregate may arrive just before one cohort and just after the
     next.
     """
 
@@ -79,7 +79,7 @@ class RecentUpdates:
 
     @property
     def has_own_aggregate(self) -> bool:
-        """Whether this sealer has ever published an aggregate."""
+        """Whether this aggregator has ever published an aggregate."""
         return self._own_aggregate_key is not None
 
     def add(self, update: Update, *, is_own: bool) -> None:
@@ -97,7 +97,7 @@ class RecentUpdates:
         return {entry.key: entry for update in updates for entry in update.aggregate or () if entry.num_updates}
 
     def get_sizes_elsewhere(self, member_size: float) -> dict[bytes, float]:
-        """Return the size that each member, and each guest of another sealer, has contributed."""
+        """Return the size that each member, and each guest of another aggregator, has contributed."""
         sizes = {}
         for worker, update in (self._last_round | self._this_round).items():
             if update.aggregate is None:

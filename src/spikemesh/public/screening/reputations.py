@@ -35,15 +35,15 @@ PROMOTION_MARGIN = 1.5
 
 PROMOTIONS_PER_HOUR = 60
 MAX_PROMOTION_BURST = 64
-"""A good score does not prove a round of work, so a sealer establishes keys only at this rate."""
+"""A good score does not prove a round of work, so an aggregator establishes keys only at this rate."""
 
 MAX_KEYS = 8192
-"""A sealer knows this many established keys, and as many new ones. It forgets those that were silent the longest."""
+"""An aggregator knows this many established keys, and as many new ones. It forgets those that were silent the longest."""
 
 
 @dataclass
 class Reputations:
-    """What a sealer knows about its guests' keys.
+    """What an aggregator knows about its guests' keys.
 
     Attributes:
         guests: The latest entry of each key. The most recently seen key comes last.
@@ -78,7 +78,7 @@ class Reputations:
         return [guest for guest in map(self.get, keys) if guest.is_established]
 
     def adopt(self, entries: Sequence[AggregateEntry]) -> None:
-        """Take over what an aggregate says about its guests, unless this sealer has judged a later update of theirs."""
+        """Take over what an aggregate says about its guests, unless this aggregator has judged a later update of theirs."""
         for entry in entries:
             if entry.seq > self.get(entry.key).seq:
                 self._store(replace(entry, reputation=max(-MAX_SCORE, min(entry.reputation, MAX_SCORE))))

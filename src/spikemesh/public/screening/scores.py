@@ -1,4 +1,4 @@
-"""Score updates by how clearly they point downhill on the sealer's private text (Zeno++, Xie et al. 2020).
+"""Score updates by how clearly they point downhill on the aggregator's private text (Zeno++, Xie et al. 2020).
 
 Shape letters: A is the number of trainable parameters, and T the number of tensors.
 """

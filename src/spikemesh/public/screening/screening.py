@@ -13,9 +13,9 @@ from pathlib import Path
 
 import numpy as np
 
-from spikemesh.public.limits import compute_aggregate_fraction
+from spikemesh.public.limits import NEGLIGIBLE_WEIGHT
+from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import (
-    NEGLIGIBLE_WEIGHT,
     Cohort,
     Submitted,
     add_demoted,
@@ -31,8 +31,8 @@ from spikemesh.public.screening.outer_step import OuterStep
 from spikemesh.public.screening.peers import RecentUpdates, TypicalUpdate, count_effective_workers
 from spikemesh.public.screening.reputations import MIN_TRUST, Reputations
 from spikemesh.public.screening.scores import average_gradients, measure
-from spikemesh.swarm.codec import Rejection
 from spikemesh.swarm.crdt import AggregateEntry, Update
+from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction
 from spikemesh.utils.coordinates import TensorSpec, Vector
 from spikemesh.utils.files.scratch import Blob
 
@@ -51,7 +51,7 @@ class ClosedCohort:
         rejections: For each update of the cohort in order, why it was not used, or None if it was.
         entries: The entries of the aggregate, by ascending key. If there are none, there is no aggregate to publish.
         delta: The encoded delta of the aggregate, whose weight is 1.
-        loss_change: The loss with the aggregate minus the loss without it, on the sealer's sample.
+        loss_change: The loss with the aggregate minus the loss without it, on the aggregator's sample.
         step_length: It is below 1 if the whole outer step would have raised the loss.
     """
 
@@ -68,7 +68,7 @@ class ClosedCohort:
 
 
 class Screening:
-    """One sealer's outer optimizer, and what it knows about its guests. One thread at a time may call its methods.
+    """One aggregator's outer optimizer, and what it knows about its guests. One thread at a time may call its methods.
 
     Args:
         tensors: The layout of the run's parameters.
@@ -107,7 +107,7 @@ class Screening:
         Call this for each new update, oldest first. After a start, call it for the newest ones of the history.
 
         Args:
-            is_own: Whether the update is an aggregate of this sealer.
+            is_own: Whether the update is an aggregate of this aggregator.
         """
         self._recent.add(update, is_own=is_own)
         if update.aggregate is not None:
@@ -126,7 +126,7 @@ class Screening:
         updates: Sequence[Submitted],
         theta: Vector,
         *,
-        num_sealers: int,
+        num_aggregators: int,
         now_s: float,
         progress: float,
         max_tokens: float,
@@ -138,7 +138,7 @@ class Screening:
         Args:
             updates: At most one update of each of at most `MAX_AGGREGATE_ENTRIES` keys, in the order of their arrival.
             theta: The merged weights [A].
-            num_sealers: The number of the run's sealers, including this one.
+            num_aggregators: The number of the run's aggregators, including this one.
             now_s: A monotonic time, which limits how fast keys become established.
             progress: The fraction of the run's budget that is spent.
             max_tokens: What is left of that budget. As among members, the update that reaches it is the last one.
@@ -148,7 +148,7 @@ class Screening:
         self._reject_copies(cohort)
         self._reject_untrusted(cohort, theta)
         cohort.reputations.promote(cohort.updates, now_s)
-        trial, entries = self._find_harmless_aggregate(cohort, theta, num_sealers, max_tokens)
+        trial, entries = self._find_harmless_aggregate(cohort, theta, num_aggregators, max_tokens)
 
         for key in cohort.updates:
             self._copies.remember(cohort.fingerprints[key])
@@ -206,7 +206,7 @@ class Screening:
                 reputations.demote(key)
 
     def _find_harmless_aggregate(
-        self, cohort: Cohort, theta: Vector, num_sealers: int, max_tokens: float, *, num_removals: int = 0
+        self, cohort: Cohort, theta: Vector, num_aggregators: int, max_tokens: float, *, num_removals: int = 0
     ) -> tuple[Trial | None, tuple[AggregateEntry, ...]]:
         """Return the aggregate to publish, if there is one, and its entries."""
         if not cohort.updates:
@@ -214,7 +214,7 @@ class Screening:
         peers = cohort.get_peers() or [cohort.reputations.get(key) for key in cohort.updates]
         typical = TypicalUpdate.among(peers, self._model.round_tokens)
         shares = clip(cohort, typical, self._count_lookalikes(cohort), self._outer.tensor_spans)
-        shares = limit_new_keys(cohort, shares, typical, num_sealers)
+        shares = limit_new_keys(cohort, shares, typical, num_aggregators)
         entries = give_credit(cohort, shares, typical, max_tokens)
         if not entries:
             return None, ()
@@ -223,8 +223,8 @@ class Screening:
         compute_aggregate = partial(
             self._outer.compute_aggregate,
             previous=self.remainder,
-            num_workers=self._count_workers(shares, typical, num_sealers),
-            fraction=compute_aggregate_fraction(num_sealers),
+            num_workers=self._count_workers(shares, typical, num_aggregators),
+            fraction=compute_aggregate_fraction(num_aggregators),
             delay=find_delay(cohort),
         )
         test = LossTest(self._model, theta, compute_aggregate)
@@ -237,7 +237,9 @@ class Screening:
                 cohort.reject(key, Rejection.HARMFUL)
                 cohort.reputations.demote(key, is_harmful=True)
             del trial  # This frees its files.
-            return self._find_harmless_aggregate(cohort, theta, num_sealers, max_tokens, num_removals=num_removals + 1)
+            return self._find_harmless_aggregate(
+                cohort, theta, num_aggregators, max_tokens, num_removals=num_removals + 1
+            )
 
         if shorter := test.shorten(shares):
             return shorter, add_demoted(entries, cohort.reputations)
@@ -252,11 +254,13 @@ class Screening:
         # New keys must not be able to shrink an established one by imitating it.
         return self._copies.count_lookalikes(fingerprints) | self._copies.count_lookalikes(established)
 
-    def _count_workers(self, shares: Mapping[bytes, Share], typical: TypicalUpdate, num_sealers: int) -> float:
+    def _count_workers(self, shares: Mapping[bytes, Share], typical: TypicalUpdate, num_aggregators: int) -> float:
         """Return the number of workers in the run. Small updates count as less, so they do not dilute the others."""
         own_sizes = {key: share.size for key, share in shares.items()}
         sizes = self._recent.get_sizes_elsewhere(member_size=typical.size) | own_sizes
         num_workers = count_effective_workers(sizes.values())
-        if not self._recent.has_own_aggregate:  # The other sealers may be about to publish their first aggregates too.
-            return max(num_workers, num_sealers * count_effective_workers(own_sizes.values()))
+        if (
+            not self._recent.has_own_aggregate
+        ):  # The other aggregators may be about to publish their first aggregates too.
+            return max(num_workers, num_aggregators * count_effective_workers(own_sizes.values()))
         return num_workers

@@ -8,7 +8,6 @@ from pathlib import Path
 import msgspec
 
 from spikemesh.errors import ModerationError, StoreCorrupt
-from spikemesh.public.limits import compute_round_s
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.statistics import SettingsChange
@@ -16,6 +15,7 @@ from spikemesh.run.monitor.steering import list_changes
 from spikemesh.run.restore.file import read_point_records
 from spikemesh.run.restore.points import list_points
 from spikemesh.swarm.crdt import Genesis, RecordSet
+from spikemesh.swarm.crdt.aggregates import compute_round_s
 from spikemesh.swarm.store import get_blob_path
 
 

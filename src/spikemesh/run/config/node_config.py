@@ -20,7 +20,7 @@ import tomli_w
 from msgspec import Meta, field
 
 from spikemesh.errors import DataError, StoreError, TransportError, advise_upgrade
-from spikemesh.public.aggregator.traffic import FAST_LINK, HOME_LINK, Link, parse_link
+from spikemesh.run.config.link import FAST_LINK, HOME_LINK, Link, parse_link
 from spikemesh.run.config.parsing import (
     check_bind,
     check_name,

@@ -7,7 +7,6 @@ At its peak, the folder has
 
     initial weights + (sealed + live copies) * snapshot + merged weights + 2 * training state + updates in the budget
 
-A sealer of a public run also has temporary files for its guests' updates and its remainder (`check_aggregation`).
 `check_new_run` and `check_join` compare that with the free space before a node starts. What training itself needs
 depends on the model, so the caller passes those sizes. The coefficients are compared with real processes by
 `python -m benchmarks billion`.
@@ -28,13 +27,12 @@ from msgspec import Meta
 
 from spikemesh.errors import InsufficientMemory, InvalidData, StoreFull
 from spikemesh.notices import Code, Notice, log_notice
-from spikemesh.public.limits import SCRATCH_BYTES_PER_PARAMETER, compute_aggregate_fraction, estimate_delta_bytes
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.restore.file import compute_max_sum_bytes
 from spikemesh.run.restore.points import FOLDER_NAME, Budget
-from spikemesh.swarm.codec import Selection, max_delta_bytes
+from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
-from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
+from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction, estimate_delta_bytes
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.memory import available_memory_bytes
@@ -52,8 +50,6 @@ LIVE_COPIES = 2
 """The live accumulator before and after a merge."""
 STATE_COPIES = 2
 """A worker deletes its old training state only after it has saved the new one."""
-AGGREGATION_COPIES = 2
-"""While a sealer closes a cohort of guests' updates, it collects the next cohort."""
 DOWNLOAD_COPIES = 3
 """While the initial weights are downloaded, the disk holds their parts, the assembled file and the stored blob."""
 
@@ -65,8 +61,8 @@ MAX_HOST_BYTES = 220_000_000
 MIRROR_COPIES = 2
 """A GPU worker has two copies in main memory: the weights being published, and the changes that the model lacks."""
 
-TYPICAL_SEALERS = 3
-"""A new node does not know how many sealers a public run has. That sets the size of an aggregate."""
+TYPICAL_AGGREGATORS = 3
+"""A new node does not know how many aggregators a public run has. That sets the size of an aggregate."""
 
 DATA_FOLDERS = "blobs", "pieces", "optimizer", FOLDER_NAME
 """The parts of a node's folder that grow with the model."""
@@ -102,14 +98,9 @@ class Footprint:
         """The size of an update that changes random parameters."""
         return estimate_delta_bytes(self.num_parameters, self.topk_fraction)
 
-    @property
-    def guest_update_bytes(self) -> int:
-        """The size of a guest's update, which has the sign of every change. A guest with a slow uplink sends less."""
-        return Selection().count_bytes(self.num_parameters)
-
-    def as_aggregate(self, num_sealers: int) -> Footprint:
-        """Return the footprint in a public run, whose nodes store and send the aggregates of `num_sealers` as updates."""
-        return replace(self, topk_fraction=compute_aggregate_fraction(num_sealers))
+    def as_aggregate(self, num_aggregators: int) -> Footprint:
+        """Return the footprint in a public run, whose nodes store and send aggregates instead of updates."""
+        return replace(self, topk_fraction=compute_aggregate_fraction(num_aggregators))
 
     def get_budget_bytes(self, keep_gb: float) -> int:
         """Return the total size of the updates that a node with the option `keep-gb` stores."""
@@ -125,14 +116,6 @@ class Footprint:
         budget = Budget(round(restore_gb * 1e9), compute_max_sum_bytes(self.num_parameters))
         records_bytes = min(RECORD_BYTES * num_updates, budget.max_records_bytes)
         return round(budget.max_points * (self.estimate_snapshot_bytes(num_updates) + records_bytes))
-
-    def estimate_aggregation_bytes(
-        self, cohort_updates: int = MAX_AGGREGATE_ENTRIES, num_sealers: int = TYPICAL_SEALERS
-    ) -> int:
-        """Estimate the peak size of the temporary files with which a sealer aggregates cohorts of this many updates."""
-        vectors_bytes = SCRATCH_BYTES_PER_PARAMETER * self.num_parameters
-        cohorts_bytes = AGGREGATION_COPIES * cohort_updates * self.guest_update_bytes
-        return vectors_bytes + cohorts_bytes + self.as_aggregate(num_sealers).update_bytes
 
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
         """Estimate the peak size of the node's folder, without restore points. Updates count only with `keep_gb`."""
@@ -163,9 +146,9 @@ def estimate_host_bytes(num_parameters: int, *, gpu_moment_bytes: int | None = N
 def check_initial_weights_fit(folder: Path, num_parameters: int) -> None:
     """Raise `StoreFull` if the initial weights do not fit on the disk of `folder`."""
     needed_bytes = WEIGHT_BYTES * num_parameters
-    usable_bytes = _get_usable_bytes(folder)
+    usable_bytes = get_usable_bytes(folder)
     if needed_bytes > usable_bytes:
-        raise StoreFull(_describe_shortage("the initial weights need", needed_bytes, folder, usable_bytes))
+        raise StoreFull(describe_shortage("the initial weights need", needed_bytes, folder, usable_bytes))
 
 
 def check_new_run(
@@ -220,7 +203,7 @@ def read_footprint(genesis: Genesis, state_bytes: int | None = None) -> Footprin
     """Return the footprint of a node of this run. `state_bytes` is None if it does not train."""
     settings = read_update_settings(genesis)
     footprint = Footprint(genesis.num_coordinates, settings.topk_fraction, state_bytes)
-    return footprint.as_aggregate(TYPICAL_SEALERS) if genesis.is_public else footprint
+    return footprint.as_aggregate(TYPICAL_AGGREGATORS) if genesis.is_public else footprint
 
 
 def check_join(
@@ -252,17 +235,6 @@ def check_join(
         )
 
 
-def check_aggregation(folder: Path, genesis: Genesis, *, config: NodeConfig) -> Notice | None:
-    """Return a warning if the disk of a public run's sealer could not also hold full cohorts of guests' updates."""
-    footprint = read_footprint(genesis)
-    needed_bytes = footprint.estimate_folder_bytes(keep_gb=config.keep_gb) + footprint.estimate_aggregation_bytes()
-    usable_bytes = _get_usable_bytes(folder)
-    if needed_bytes <= usable_bytes:
-        return None
-    text = _describe_shortage("warning: with many guests, this sealer needs", needed_bytes, folder, usable_bytes)
-    return Notice.warning(Code.DISK_TOO_SMALL_FOR_SWARM, text, needed_bytes=needed_bytes, usable_bytes=usable_bytes)
-
-
 def _check_disk(folder: Path, footprint: Footprint, *, num_updates: int, config: NodeConfig) -> None:
     """Raise `StoreFull` if `num_updates` would fill the disk, and warn if a much longer run would.
 
@@ -272,27 +244,28 @@ def _check_disk(folder: Path, footprint: Footprint, *, num_updates: int, config:
     most_updates = GROWTH_FACTOR * num_updates
     most_bytes = footprint.estimate_folder_bytes(most_updates, keep_gb=config.keep_gb)
     most_bytes += footprint.estimate_restore_bytes(most_updates, config.restore_gb)
-    if most_bytes <= (usable_bytes := _get_usable_bytes(folder)):
+    if most_bytes <= (usable_bytes := get_usable_bytes(folder)):
         return
     node = "a node that does not train" if footprint.state_bytes is None else "a worker"
     if least_bytes > usable_bytes:
-        problem = _describe_shortage(f"in this run, {node} needs", least_bytes, folder, usable_bytes)
+        problem = describe_shortage(f"in this run, {node} needs", least_bytes, folder, usable_bytes)
         if footprint.state_bytes:
             raise StoreFull(problem, hint="To need less, join without training (--no-train).")
         raise StoreFull(problem)
     subject = f"warning: if this run becomes much longer, {node} needs"
-    text = _describe_shortage(subject, most_bytes, folder, usable_bytes)
+    text = describe_shortage(subject, most_bytes, folder, usable_bytes)
     log_notice(Notice.warning(Code.DISK_TOO_SMALL_FOR_SWARM, text, needed_bytes=most_bytes, usable_bytes=usable_bytes))
 
 
-def _describe_shortage(subject: str, needed_bytes: int, folder: Path, usable_bytes: int) -> str:
+def describe_shortage(subject: str, needed_bytes: int, folder: Path, usable_bytes: int) -> str:
+    """Say that `folder` is too small. `subject` ends in a verb, as in "a worker needs"."""
     return (
         f"{subject} about {format_bytes(needed_bytes)} of disk space, but {folder} can grow to only "
         f"{format_bytes(usable_bytes)}. Free up space, or use a folder on another disk."
     )
 
 
-def _get_usable_bytes(folder: Path) -> int:
+def get_usable_bytes(folder: Path) -> int:
     """Return the free space on the disk of `folder`, which need not exist, plus the size of a node's data in it."""
     with os_errors("reading", folder):
         existing = next(path for path in (folder, *folder.absolute().parents) if path.is_dir())

@@ -15,8 +15,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from spikemesh.notices import Code, Notice
-from spikemesh.public.aggregator.traffic import PROTOCOL_OVERHEAD
-from spikemesh.public.limits import compute_round_s
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import (
     FOLLOWER_PROCESS_BYTES,
@@ -26,9 +24,13 @@ from spikemesh.run.costs.capacity import (
     read_update_settings,
 )
 from spikemesh.swarm.crdt import Roster
+from spikemesh.swarm.crdt.aggregates import compute_round_s
 from spikemesh.utils.units import format_bytes, format_count, format_duration
 
 DAY_S = 86_400
+
+PROTOCOL_OVERHEAD = 0.1
+"""Packet headers, records and repeated downloads, as a fraction of the payload."""
 
 GOSSIP_BYTES_PER_DAY = 150_000_000
 """What a node sends, and also receives, to compare its records with those of its peers. Measured among six nodes."""

@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import heapq
-import math
 import time
 from collections.abc import Mapping
 from itertools import islice
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.public.aggregator.schedule import get_round_s
-from spikemesh.public.status import AggregatorStatistics, GuestStatistics, ScreenedGuest
 from spikemesh.run.monitor.statistics import (
     BucketStatistics,
     NodeStatistics,
@@ -25,8 +22,6 @@ from spikemesh.run.monitor.statistics import (
     describe_curve,
 )
 from spikemesh.run.monitor.steering import list_changes
-from spikemesh.swarm.codec import Rejection
-from spikemesh.swarm.crdt import derive_aggregate_key
 from spikemesh.swarm.crdt.records import FULL_SHARE
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
@@ -36,7 +31,7 @@ from spikemesh.swarm.transport import Route
 from spikemesh.utils.system.memory import peak_rss_bytes
 
 MAX_LISTED = 16
-"""The maximum number of peers, of workers and of screened guests that are listed individually."""
+"""The maximum number of peers and of workers that are listed individually."""
 
 MAX_MISSING_SIGNERS = 64
 """The maximum length of `signers_missing_deltas`, which peers could otherwise make as long as they like."""
@@ -120,8 +115,6 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_decisions=len(roster.signed),
         num_sealed=manifest.body.num_updates,
         sealers=tuple(key.hex() for key in records.sealers_in_turn),
-        guest=_describe_guest(node),
-        aggregator=_describe_aggregator(node),
         budget_bytes=node.ledger.budget_bytes,
         unsealed_bytes=records.tail_bytes,
         num_reversible=node.ledger.archive.num_reversible + len(records.unsealed),
@@ -130,98 +123,7 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         retracted_updates=() if own_tally is None else tuple(update.hex() for update in own_tally.retracted),
         lost_files=node.repair.lost_files,
         buckets=tuple(map(_describe_bucket, node.buckets)),
-    )
-
-
-def _describe_guest(node: Node) -> GuestStatistics | None:
-    if node.role != "guest":
-        return None
-    records = node.ledger.records
-    credit = records.count_credit(node.id)
-    entry = records.guests.get(node.id)
-    sent = node.submitter.sent
-    has_run_resumed = sent.last_reason == Rejection.FINISHED and not records.is_budget_spent
-
-    # `sent` forgets its updates when the node stops, so the totals come from the sequence numbers.
-    outbox = node.ledger.outbox
-    aggregated_seq = records.find_max_seq(node.id)
-    last_seq = aggregated_seq
-    pending = set(sent.list_pending())
-    if outbox.newest is not None and outbox.newest.body.signer == node.id:
-        last_seq = max(aggregated_seq, outbox.newest.body.seq)
-        if outbox.is_unsent:
-            pending.add(last_seq)
-    num_pending = sum(seq > aggregated_seq for seq in pending)
-    num_unused = records.count_unused(node.id) + last_seq - aggregated_seq - num_pending
-    return GuestStatistics(
-        num_credited_updates=credit.num_updates,
-        num_credited_tokens=credit.num_tokens,
-        is_established=entry is not None and entry.is_established,
-        num_submitted=last_seq,
-        num_pending=num_pending,
-        credit_in_s=_estimate_credit_in_s(node, has_pending=num_pending > 0),
-        num_unused=max(num_unused, sent.num_unused),  # Only `sent` knows those that were scaled down to almost nothing.
-        num_unused_in_a_row=sent.num_unused_in_a_row,
-        last_reason="" if has_run_resumed else str(sent.last_reason or ""),
-    )
-
-
-def _estimate_credit_in_s(node: Node, *, has_pending: bool) -> float | None:
-    """Bound the time until a guest's next credit. A sealer aggregates each update before the following one is due."""
-    if node.submitter.obstacle is not None:
-        return None
-    round_s = get_round_s(node.ledger.records)
-    remaining_s = max(0.0, node.submitter.remaining_s)
-    if math.isinf(remaining_s):
-        if has_pending:
-            return round_s
-        # If an aggregate has overtaken the receipt for its update, the next round has only just begun.
-        return 2 * round_s if node.ledger.outbox.is_unsent else None
-    return remaining_s if has_pending else remaining_s + round_s
-
-
-def _describe_aggregator(node: Node) -> AggregatorStatistics | None:
-    aggregator = node.aggregator
-    if aggregator is None or not node.context.is_sealer:
-        return None
-    guests = aggregator.guests
-    newest_first = reversed(aggregator.queue.log.screened.items())
-    screened = []
-    worst = heapq.nlargest(MAX_LISTED, newest_first, key=lambda item: (item[1].is_current, item[1].num_updates))
-    for key, found in worst:
-        screened.append(
-            ScreenedGuest(
-                id=key.hex(),
-                name=found.name,
-                reputation=guests[key].reputation if key in guests else 0.0,
-                num_rejected=found.num_updates,
-                reason=str(found.reason),
-                is_current=found.is_current,
-            )
-        )
-    records = node.ledger.records
-    aggregate_key = derive_aggregate_key(node.id)
-    num_sealed = sum(tally.num_updates for tally in records.list_tallies(aggregate_key))
-    num_unsealed = sum(record.body.worker == aggregate_key for record in records.unsealed.values())
-    log = aggregator.queue.log
-    reasons = (str(reason) for reason, _ in log.recent.most_common() if reason is not None)
-    return AggregatorStatistics(
-        num_guests=len(guests),
-        num_established=sum(entry.is_established for key, entry in guests.items() if key not in records.roster.banned),
-        link=str(aggregator.queue.places.link),
-        num_slots=aggregator.queue.places.capacity,
-        num_taken_slots=len(aggregator.slot_holders),
-        num_waiting=aggregator.queue.places.num_waiting,
-        num_queued=aggregator.queue.num_updates,
-        num_aggregates=num_sealed + num_unsealed,
-        round_s=aggregator.schedule.round_s,
-        round_left_s=aggregator.schedule.remaining_s,
-        num_recent=log.recent.total(),
-        num_recent_used=log.recent[None],
-        is_recent_established=log.is_recent_established,
-        main_reason=next(reasons, ""),
-        screened=tuple(screened),
-        outage=aggregator.outage,
+        **node.extension.statistics(),
     )
 
 

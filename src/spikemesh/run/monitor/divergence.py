@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from spikemesh.notices import Code, Notice
-from spikemesh.public.status import is_much_unused
 from spikemesh.run.monitor.statistics import NodeStatistics
 
 SPIKE_RATIO = 1.05
@@ -13,7 +12,7 @@ GOOD_RATIO = 1.01
 LR_DIVISOR = 3
 
 UPHILL_REASONS = frozenset({"scaled down", "low reputation", "harmful", "withheld"})
-"""The values of `Rejection` for updates that raise the loss. Importing that class would slow `status` down."""
+"""The values of `Rejection` for updates that raise the loss. That class is in `spikemesh.public`."""
 
 
 def find_divergence(stats: NodeStatistics) -> Notice | None:
@@ -49,7 +48,7 @@ def find_divergence(stats: NodeStatistics) -> Notice | None:
 def _has_stalled(stats: NodeStatistics) -> bool:
     """Return whether this sealer rejects many updates for raising the loss, and the rate is a likely cause."""
     aggregator = stats.aggregator
-    if aggregator is None or not is_much_unused(aggregator) or aggregator.main_reason not in UPHILL_REASONS:
+    if aggregator is None or not aggregator.is_much_unused or aggregator.main_reason not in UPHILL_REASONS:
         return False
     # One of several sealers may be at fault itself, while the others advance the run.
     _, old_rate = _find_last_rate_change(stats)

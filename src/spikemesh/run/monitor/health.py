@@ -16,7 +16,6 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from spikemesh.notices import Code, Notice
-from spikemesh.public.status import iter_aggregator_problems, iter_guest_problems
 from spikemesh.run.monitor.divergence import find_divergence
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
 from spikemesh.run.pause import PUBLIC_BAN_HINT
@@ -219,9 +218,9 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
             )
         yield Notice.warning(Code.NO_PEERS_REACHABLE, text, hint=hint)
     if stats.guest is not None:
-        yield from iter_guest_problems(stats.guest)
+        yield from stats.guest.notices
     if stats.aggregator is not None:
-        yield from iter_aggregator_problems(stats.aggregator)
+        yield from stats.aggregator.notices
     if stats.num_waiting and stats.sealing.due_s > stats.sealing.turns_s:
         yield Notice.warning(
             Code.BRANCH_WAITING,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from spikemesh.notices import Notice
-from spikemesh.public.status import AggregatorStatistics, GuestStatistics
+from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.transport import Route
 from spikemesh.utils.files import write_file_atomic

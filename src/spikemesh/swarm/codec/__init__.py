@@ -1,7 +1,7 @@
 """Binary encodings of the data that nodes exchange and store, and the 4-bit quantizer.
 
-The package encodes deltas, the signed records that publish them, the sign deltas of guests, decisions, manifests,
-network messages, tensor files, and tickets.
+The package encodes deltas, the signed records that publish them, decisions, manifests, network messages, tensor files,
+and tickets.
 
 Input is untrusted. Each format has one decoder, which validates everything before it returns a value. The formats are
 specified in docs/design/wire-format.md.
@@ -26,12 +26,12 @@ from spikemesh.swarm.codec.delta import (
 )
 from spikemesh.swarm.codec.manifests import decode_manifest, decode_stored_manifest, sign_manifest
 from spikemesh.swarm.codec.messages import (
-    MAX_OTHER_AGGREGATORS,
-    MAX_OUTCOMES,
     MAX_PART_BYTES,
     PART_BYTES,
     BlobPart,
     DecisionsReply,
+    ExtensionReply,
+    ExtensionRequest,
     GenesisReply,
     GetBlob,
     GetDecisions,
@@ -39,14 +39,9 @@ from spikemesh.swarm.codec.messages import (
     GetPartHashes,
     Hello,
     Message,
-    Outcome,
     PartHashes,
     PeerInfo,
-    Receipt,
     Refusal,
-    Rejection,
-    Submission,
-    SubmissionState,
     Welcome,
     decode_message,
     encode_message,
@@ -65,7 +60,6 @@ from spikemesh.swarm.codec.records import (
     sign_proof,
     sign_record,
 )
-from spikemesh.swarm.codec.signs import Selection, SignDelta, encode_signs, read_signs, select_groups
 from spikemesh.swarm.codec.tensors import (
     LazyTensor,
     StoredVector,

@@ -1,17 +1,14 @@
 """The requests and replies that nodes exchange, encoded as tagged MessagePack maps.
 
-    Request          Reply           Purpose
-    Hello            Welcome         introduce a node and discover peers
-    GetGenesis       GenesisReply    fetch the run's genesis
-    GetDecisions     DecisionsReply  fetch the admin's decisions
-    SyncMessage      SyncMessage     exchange manifests and records (see `crdt.sync`)
-    GetBlob          BlobPart        fetch a byte range of a blob
-    GetPartHashes    PartHashes      fetch hashes for verifying each part of a large blob on arrival
-    Submission       Receipt         check in with a sealer as a guest, or offer it an update
-    any request      Refusal         decline the request
-
-The *genesis* is a run's definition, and a *record* is a signed update. A *blob* is large data, such as a delta, that is
-requested by its hash. A *guest* is a worker without an invite, and a *proof* shows that a node holds an invite.
+    Request           Reply           Purpose
+    Hello             Welcome         introduce a node and discover peers
+    GetGenesis        GenesisReply    fetch the run's genesis
+    GetDecisions      DecisionsReply  fetch the admin's decisions
+    SyncMessage       SyncMessage     exchange manifests and records (see `crdt.sync`)
+    GetBlob           BlobPart        fetch a byte range of a blob
+    GetPartHashes     PartHashes      fetch hashes for verifying each part of a large blob on arrival
+    ExtensionRequest  ExtensionReply  carry a message of the node's `Extension`
+    any request       Refusal         decline the request
 
 The type annotations limit the size or range of most fields, and `decode_message` checks the rest. Code that handles a
 decoded message therefore never sees a value out of range. Unknown fields are ignored, so that a node can read the
@@ -21,8 +18,7 @@ protocol version in the `Hello` of any other version.
 from __future__ import annotations
 
 import ipaddress
-from enum import StrEnum
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -55,8 +51,7 @@ MAX_ADDRESSES = 16
 MAX_PEERS = 64
 MAX_PARTS = 1 << 16
 MAX_TEXT_CHARS = 1024
-MAX_OTHER_AGGREGATORS = 4
-MAX_OUTCOMES = 16
+MAX_EXTENSION_BYTES = 64 << 10
 
 URL_CHARS = frozenset(map(chr, range(33, 127)))  # Printable ASCII, without the space.
 PORTS = frozenset(map(str, range(1, 65_536)))
@@ -167,76 +162,16 @@ class PartHashes(msgspec.Struct, frozen=True, kw_only=True, tag="part_hashes"):
     hashes: Annotated[tuple[Hash, ...], Meta(max_length=MAX_PARTS)]
 
 
-class Rejection(StrEnum):
-    """Why a sealer has not used a guest's update. The guest puts this into words, so no sealer's text is shown."""
+class ExtensionRequest(msgspec.Struct, frozen=True, kw_only=True, tag="extension"):
+    """A request for the receiver's `Extension`, which must validate `data`."""
 
-    BANNED = "banned"
-    ROLLED_BACK = "rolled back"
-    """The run was rolled back after the update's round began."""
-    FINISHED = "finished"
-    """The run's budget is spent."""
-    INVALID = "invalid"
-    """The update is malformed, or its signer is a member."""
-    COPY = "copy"
-    """The update repeats an earlier one."""
-    LOW_REPUTATION = "low reputation"
-    """The key's recent updates do not lower the loss on the sealer's private data."""
-    NEW_KEY_LIMIT = "new key limit"
-    """The key is not established yet, and other new keys have taken the room. The update still earns reputation."""
-    SCALED_DOWN = "scaled down"
-    """An aggregate holds and credits the update, but with less than `NEGLIGIBLE_WEIGHT`."""
-    HARMFUL = "harmful"
-    """The aggregate raised the loss with this update, and not without it. The key loses its standing."""
-    WITHHELD = "withheld"
-    """The sealer could not check or publish the aggregate, or even its shortest step was harmful."""
-    LOST = "lost"
-    """A sealer has taken the update, but no aggregate credits it. The guest finds this out by itself."""
+    data: Annotated[bytes, Meta(max_length=MAX_EXTENSION_BYTES)]
 
 
-class Submission(msgspec.Struct, frozen=True, kw_only=True, tag="submission"):
-    """Offers the sender's own update to a sealer. The guest repeats it until the sealer has downloaded the delta.
+class ExtensionReply(msgspec.Struct, frozen=True, kw_only=True, tag="extension_reply"):
+    """The reply to `ExtensionRequest`. The receiver's `Extension` must validate `data`."""
 
-    Without a `record`, the guest only *checks in*: it asks for a slot in a cohort, and for the outcomes of its updates.
-    `start_time_s` is the Unix time at which the guest's node has started. It tells two copies of one folder apart.
-    """
-
-    record: EncodedRecord | None = None
-    start_time_s: Annotated[float, Meta(ge=0, le=MAX_COUNTER)] = 0.0
-
-
-class Outcome(msgspec.Struct, frozen=True, array_like=True):
-    """What has become of the guest's update with this sequence number. Without a `rejection`, an aggregate has used it."""
-
-    seq: Counter
-    rejection: Rejection | None
-
-
-SubmissionState = Literal["ready", "downloading", "queued", "judged", "later", "full"]
-
-
-class Receipt(msgspec.Struct, frozen=True, kw_only=True, tag="receipt"):
-    """The reply to `Submission`.
-
-    Attributes:
-        state: "ready" if a guest that checks in has a slot. "downloading" while the guest must keep the delta, and
-            "queued" once the sealer has it. "judged" if `outcomes` says whether the offered update was used or
-            rejected. "later" if the guest must offer it again after this cohort, and "full" if the cohort has no slot
-            for this guest, which may then try another sealer.
-        due_s: When the guest should hand over its next update, in seconds from now.
-        max_bytes: How large that update may be, if it is to arrive in time.
-        outcomes: What has become of this guest's recent updates, oldest first.
-        follows_older_process: Whether this key's previous submission had an earlier `start_time_s`.
-        aggregate_seq: The sequence number of this sealer's newest aggregate, from which a guest sees how many it lacks.
-        other_aggregators: Where else to ask if this sealer is full. A newcomer's ticket may be older than they are.
-    """
-
-    state: SubmissionState
-    due_s: Annotated[float, Meta(ge=0, le=MAX_COUNTER)]
-    max_bytes: Size
-    outcomes: Annotated[tuple[Outcome, ...], Meta(max_length=MAX_OUTCOMES)] = ()
-    follows_older_process: bool = False
-    aggregate_seq: Counter = 0
-    other_aggregators: Annotated[tuple[PeerInfo, ...], Meta(max_length=MAX_OTHER_AGGREGATORS)] = ()
+    data: Annotated[bytes, Meta(max_length=MAX_EXTENSION_BYTES)]
 
 
 class Refusal(msgspec.Struct, frozen=True, kw_only=True, tag="refusal"):
@@ -274,8 +209,8 @@ _NonSyncMessage = (
     | BlobPart
     | GetPartHashes
     | PartHashes
-    | Submission
-    | Receipt
+    | ExtensionRequest
+    | ExtensionReply
     | Refusal
 )
 Message = _NonSyncMessage | SyncMessage
@@ -318,9 +253,6 @@ def decode_message(data: bytes) -> Message:
                 check_peer(peer)
             if message.address is not None:
                 check_peer(message.address)
-        case Receipt():
-            for peer in message.other_aggregators:
-                check_peer(peer)
         case BlobPart() if len(message.data) > message.total_bytes:
             raise InvalidData(f"a part of {len(message.data)} bytes exceeds its {message.total_bytes}-byte blob")
 

@@ -28,7 +28,6 @@ from itertools import islice
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.notices import Notice
-from spikemesh.public.guest.outbox import OUTBOX_KEY, Outbox
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes, encode_roster
 from spikemesh.swarm.codec.pages import PageIndex
@@ -96,8 +95,6 @@ class Ledger:
         budget_bytes: Total size of the deltas to keep.
 
     Attributes:
-        outbox: On a guest (a worker without an invite), its update that no sealer has downloaded yet. Its delta is
-            stored, although the updates are not in the replica.
         before_change: Called just before decisions or a manifest take effect, with the old replica and the result of
             checking the new sum. The node uses it to save the old model as a *restore point*, to which the admin can
             return.
@@ -135,7 +132,6 @@ class Ledger:
         # Read the database. If it has no run id, the node is new or has lost its database.
         if store.get_value(RUN_KEY) is None:
             rebuild_database(store, genesis, run_id)
-        self.outbox = Outbox.decode(store.get_value(OUTBOX_KEY), run_id)
         saved = SavedLedger.read(store)
         self.stored_records = saved.recover_records(genesis, run_id, self.index)
         """The record set that the database holds. It differs from `records` only after files were lost.
@@ -219,22 +215,6 @@ class Ledger:
         self._set_replica(replica)
         self.collect_garbage()  # The tail has grown, which leaves less of the disk budget for the archive.
         return new
-
-    def add_to_outbox(self, record: Record, delta: Blob) -> None:
-        """Store this guest's update and its delta."""
-        self.store.blobs.put_verified(record.body.delta_hash, delta)
-        self._set_outbox(Outbox(record, is_unsent=True))
-
-    def empty_outbox(self) -> None:
-        """Delete the delta of the unsent update, because it was delivered or can no longer count."""
-        self._set_outbox(Outbox(self.outbox.newest))
-
-    def _set_outbox(self, outbox: Outbox) -> None:
-        old = self.outbox
-        self.store.set_value(OUTBOX_KEY, outbox.encode())
-        self.outbox = outbox
-        if old.unsent is not None:
-            self.collect_garbage([old.unsent.body.delta_hash])
 
     def recompute(self) -> bool:
         """Rebuild the accumulator and the buffers from the stored blobs. Return whether that changed them."""
@@ -474,10 +454,7 @@ class Ledger:
 
     def _list_kept(self) -> set[bytes]:
         """Return the blobs to keep, besides those of the archive and of a download."""
-        kept = {self.genesis.init_hash, *list_required(self.stored_records)}
-        if self.outbox.unsent is not None:
-            kept.add(self.outbox.unsent.body.delta_hash)
-        return kept
+        return {self.genesis.init_hash, *list_required(self.stored_records)}
 
     def _start_archive(self) -> None:
         """Create the archive of the current manifest, and look for its newest deltas."""

@@ -63,6 +63,10 @@ class NodeStorage(Protocol):
         """The finished parts of a large download, such as the initial weights, so that the download can resume."""
 
     @property
+    def outbox(self) -> BlobStorage:
+        """Blobs of the node's extension, which only sealers may download. The ledger never touches them."""
+
+    @property
     def history_keys(self) -> KeyTable:
         """The index with which a record is found in the history, without reading all of it."""
 

@@ -40,16 +40,24 @@ class Store:
         folder: The node's folder.
         blobs: The deltas, the initial weights, and the parts of the history and of the sum that a manifest lists.
         pieces: Parts of an unfinished download of the initial weights.
+        outbox: The blobs that the node offers to sealers without keeping them in its ledger.
         history_keys: The index that finds a record in the history without reading all of it.
         has_new_database: Whether the database was missing, empty or replaced when the store was opened.
     """
 
     def __init__(
-        self, folder: Path, blobs: BlobStore, pieces: BlobStore, database: Database, resources: contextlib.ExitStack
+        self,
+        folder: Path,
+        blobs: BlobStore,
+        pieces: BlobStore,
+        outbox: BlobStore,
+        database: Database,
+        resources: contextlib.ExitStack,
     ) -> None:
         self.folder = folder
         self.blobs = blobs
         self.pieces = pieces
+        self.outbox = outbox
         self.history_keys = DiskKeyTable(folder / INDEX_NAME)
         resources.callback(self.history_keys.close)
         self.has_new_database = database.is_new
@@ -85,10 +93,11 @@ class Store:
                 remove_temp_files(folder)
                 blobs = BlobStore(folder / "blobs", folder / CORRUPT_FOLDER_NAME)
                 pieces = BlobStore(folder / "pieces", folder / CORRUPT_FOLDER_NAME)
+                outbox = BlobStore(folder / "outbox", folder / CORRUPT_FOLDER_NAME)
                 database = _open_or_replace(path) if repair else Database(path)
                 resources.callback(database.close)
                 sync_path(folder)
-            return cls(folder, blobs, pieces, database, resources.pop_all())
+            return cls(folder, blobs, pieces, outbox, database, resources.pop_all())
 
     def close(self) -> None:
         """Close the database and unlock the folder. Calling this again has no effect."""

@@ -23,19 +23,18 @@ The node downloads the blobs from `source`. That is a peer's address, or any obj
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from spikemesh.swarm.clock import Clock, Offload
-from spikemesh.swarm.codec import Receipt, Submission
 from spikemesh.swarm.crdt import Proof, Record, RecordSet
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.sync.admission import Admission
 from spikemesh.swarm.sync.catch_up import CatchUp
-from spikemesh.swarm.sync.downloader import Downloader, Source
+from spikemesh.swarm.sync.downloader import Downloader
 
 
 class SyncBackend(Protocol):
@@ -58,30 +57,6 @@ class SyncBackend(Protocol):
         """
 
 
-class GuestInbox(Protocol):
-    """Where a sealer's `Service` hands in the updates of *guests*, the workers without an invite. See `Aggregator`."""
-
-    @property
-    def is_active(self) -> bool:
-        """Whether this node is a sealer that takes updates now. Call `submit` only if it is."""
-
-    @property
-    def slot_holders(self) -> Collection[bytes]:
-        """The guests that have a slot, in the order in which they got it."""
-
-    def is_established(self, key: bytes) -> bool:
-        """Return whether a guest's updates have earned it priority over new keys."""
-
-    def submit(self, key: bytes, submission: Submission, source: Source) -> Receipt:
-        """Take an encoded record from the guest `key`, and start to download its delta from `source`.
-
-        Without a record, the guest only checks in.
-
-        Raises:
-            InvalidData: The record is malformed, or `key` has not signed it. This has no effect on any guest.
-        """
-
-
 @dataclass(kw_only=True)
 class NodeContext:
     """The parts of a node that its backends and its roles, such as the sealer, may use.
@@ -96,7 +71,6 @@ class NodeContext:
         events: Takes the notices for the node's user.
         offload: `await offload(work, *args)` runs blocking work outside the event loop.
         has_admin_key: Whether the node can sign decisions.
-        aggregator: Takes guests' updates. None unless the run is public and the node has the means to screen them.
         has_started: Set once the node has tried to catch up with its known peers and its buckets.
     """
 
@@ -110,7 +84,6 @@ class NodeContext:
     events: EventBus
     offload: Offload
     has_admin_key: bool = False
-    aggregator: GuestInbox | None = None
     has_started: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
@@ -121,7 +94,3 @@ class NodeContext:
     @property
     def is_sealer(self) -> bool:
         return self.identity.id in self.ledger.roster.sealers
-
-    def is_established(self, key: bytes) -> bool:
-        """Return whether this node is a sealer at which the guest with this key is established."""
-        return self.aggregator is not None and self.aggregator.is_established(key)

@@ -168,11 +168,18 @@ class Downloader:
         return [peer for peer in self._peers.sample_non_members(count) if peer.id not in slow_peers]
 
     async def download(
-        self, digest: bytes, num_bytes: int, sources: Sequence[Source], *, ask_others: bool = True
+        self,
+        digest: bytes,
+        num_bytes: int,
+        sources: Sequence[Source],
+        *,
+        ask_others: bool = True,
+        cache: PartCache | None = None,
     ) -> Blob:
         """Download a blob and verify its hash.
 
-        With `ask_others`, some random peers and all buckets are asked as well if `sources` do not deliver.
+        With `ask_others`, some random peers and all buckets are asked as well if `sources` do not deliver. `cache`
+        keeps the parts of a large blob for the next attempt, instead of this node's cache in memory.
 
         Raises:
             TransportError: Nobody delivered the blob.
@@ -195,7 +202,7 @@ class Downloader:
             fetch_blob,
             self._transport,
             peers,
-            cache=self._part_cache,
+            cache=cache or self._part_cache,
             downlink=self.downlink,
             folder=self._folder,
             is_trusted=self._peers.is_member,

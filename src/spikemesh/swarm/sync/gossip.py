@@ -23,7 +23,7 @@ import msgspec
 
 from spikemesh.errors import InvalidData, OtherProtocol, PeerRefused, PeerUnreachable
 from spikemesh.notices import Code, Notice
-from spikemesh.swarm.codec import Hello, Message, Receipt, Refusal, Submission, Welcome
+from spikemesh.swarm.codec import Hello, Message, Refusal, Welcome
 from spikemesh.swarm.codec.decisions import count_roster_bytes
 from spikemesh.swarm.crdt import Record, RecordSet, SyncMessage, drop_unasked, make_push, respond, start_comparison
 from spikemesh.swarm.sync.backend import NodeContext
@@ -52,11 +52,6 @@ REDIAL_TIMEOUT_S = 2.0
 The transport (QUIC) resends an unanswered connection request only after 1, 3 and 7 s. A long attempt that began during
 an outage would therefore be slow to notice that the outage is over. Short, frequent attempts notice it sooner.
 """
-
-SEALER_GONE_FAILURES = 4
-"""A guest turns to the next sealer after this many failed requests in a row. Fewer may only be lost messages."""
-
-SEALER_REDIAL_S = 5.0
 
 MAX_PUSHED_RECORDS = 64
 """Maximum number of records in one push.
@@ -140,42 +135,11 @@ class GossipBackend:
         informed = (peer for peer in members if peer.roster_digest == records.roster.digest)
         return any(peer.rank is not None and peer.rank >= records.rank for peer in informed)
 
-    async def submit(self, sealer: bytes, submission: Submission) -> Receipt | None:
-        """Offer this guest's update to a sealer, or check in. Return None if it refuses, or is known to be gone."""
-        timeout_s = REQUEST_TIMEOUT_S
-        for _ in range(SEALER_GONE_FAILURES):
-            peer = self._peers.get(sealer)
-            if peer is None or not peer.is_confirmed or peer.failures >= SEALER_GONE_FAILURES:
-                return None
-            try:
-                receipt = await call_peer(self._transport, peer.address, submission, Receipt, timeout_s)
-            except PeerRefused:
-                return None
-            except (PeerUnreachable, InvalidData):
-                self._peers.record_failure(sealer)
-                timeout_s = REDIAL_TIMEOUT_S
-            else:
-                self._peers.record_success(sealer)
-                return receipt
-        return None
-
-    async def _greet_sealers_forever(self) -> None:
-        """On a guest that trains, keep trying the sealers that are not reachable, so that `submit` need not."""
-        await self._context.has_started.wait()
-        while True:
-            if not self._context.is_member and self.make_hello().is_training:
-                sealers = (self._peers.get(key) for key in self._ledger.records.sealers_in_turn)
-                lost = [peer for peer in sealers if peer is not None and not peer.is_reachable]
-                await asyncio.gather(*(self.greet(peer.address) for peer in lost))
-            await self._clock.sleep(SEALER_REDIAL_S)
-
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._push_forever())
             group.create_task(self._reconcile_forever())
             group.create_task(self._admit_forever())
-            if self._ledger.genesis.is_public:
-                group.create_task(self._greet_sealers_forever())
 
     async def _push_forever(self) -> None:
         """Push new records. Each peer gets its own task, so an unresponsive one does not delay the others."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import heapq
 import random
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 from spikemesh.notices import Code, Notice
@@ -193,6 +193,11 @@ class PeerTable:
 
         peers = (*self._reachable.values(), *self._unreachable.values())
         return sorted((peer for peer in peers if peer.own_address is not None), key=compute_order)
+
+    def list_own_addresses(self, keys: Iterable[bytes]) -> list[PeerAddress]:
+        """Return the own addresses of these peers, as far as they are known."""
+        peers = map(self.get, keys)
+        return [peer.own_address for peer in peers if peer is not None and peer.own_address is not None]
 
     def sample(self, count: int, *, exclude: bytes) -> list[PeerAddress]:
         """Return the own addresses of up to `count` random peers other than `exclude`, preferring reachable peers.

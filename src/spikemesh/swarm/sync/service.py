@@ -1,27 +1,27 @@
 """The server side of a node. It answers each request from a peer with one reply, even if the request is invalid.
 
-A peer can introduce itself (`Hello`), sync records (`SyncMessage`), fetch the run's definition (`GetGenesis`), or
-submit a guest's update to a sealer (`Submission`). It can also download a *blob*, which is data that is named by its
-hash, such as a delta (`GetBlob`). For a large blob, it first asks for the hash of each 1 MiB part (`GetPartHashes`), so
-that it can take the parts from several peers and verify each one.
+A peer can introduce itself (`Hello`), sync records (`SyncMessage`), fetch the genesis (`GetGenesis`), or talk to the
+node's extension (`ExtensionRequest`). It can also download a blob (`GetBlob`). For a large blob, it first asks for the
+hash of each 1 MiB part (`GetPartHashes`), so that it can take the parts from several peers and verify each one.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from weakref import WeakValueDictionary
 
 from blake3 import blake3
-from msgspec.structs import replace
 
-from spikemesh.errors import BlobMissing, InvalidData, UnsupportedFormat
+from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt, UnsupportedFormat
 from spikemesh.swarm.codec import (
-    MAX_OTHER_AGGREGATORS,
     MAX_PART_BYTES,
     PART_BYTES,
     BlobPart,
     DecisionsReply,
+    ExtensionReply,
+    ExtensionRequest,
     GenesisReply,
     GetBlob,
     GetDecisions,
@@ -31,18 +31,17 @@ from spikemesh.swarm.codec import (
     Message,
     PartHashes,
     Refusal,
-    Submission,
     Welcome,
     encode_genesis,
     encode_message,
 )
 from spikemesh.swarm.crdt import SyncMessage
+from spikemesh.swarm.ledger.store_protocol import BlobStorage
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.gossip import GossipBackend
 from spikemesh.swarm.sync.peers import PeerTable, to_peer_info
 from spikemesh.swarm.sync.rpc import MAX_INLINE_DECODE_BYTES, read_message
 from spikemesh.swarm.sync.uploads import Uploads
-from spikemesh.swarm.transport import Handler, PeerAddress, Transport
 
 NUM_WELCOME_PEERS = 8
 """Number of random peers that are listed in the reply to a `Hello`.
@@ -51,6 +50,9 @@ Nodes send a `Hello` often, so a small sample is enough for them to discover eac
 a fixed list would make all nodes connect to the same few peers.
 """
 
+NUM_WELCOME_SEALERS = 4
+"""That reply also lists this many sealers, so that guests can find one."""
+
 MAX_CACHED_PART_HASHES = 1 << 18
 """At 1 MiB per part, this covers 256 GiB of blobs. The cache keeps peers from having a blob hashed again and again."""
 
@@ -58,40 +60,27 @@ MAX_NON_MEMBER_THREADS = 2
 """Non-members get only this many of the threads that also serve members and update the ledger."""
 
 
-class DeferredHandler:
-    """A request handler for a transport that starts before its node. It refuses requests until `bind` is called."""
-
-    def __init__(self) -> None:
-        self._handler: Handler | None = None
-        self._peers: PeerTable | None = None
-
-    def bind(self, handler: Handler, peers: PeerTable) -> None:
-        """Forward all further requests to `handler`, and all further questions about a peer to `peers`."""
-        self._handler = handler
-        self._peers = peers
-
-    def is_member(self, peer_id: bytes) -> bool:
-        return self._peers is not None and self._peers.is_member(peer_id)
-
-    def is_established(self, peer_id: bytes) -> bool:
-        return self._peers is not None and self._peers.is_established(peer_id)
-
-    async def __call__(self, peer_id: bytes, request: bytes) -> bytes:
-        if self._handler is None:
-            return encode_message(Refusal(reason="starting", text="this node is still starting; try again"))
-        return await self._handler(peer_id, request)
-
-
 class Service:
-    """The request handler of a running node."""
+    """The request handler of a running node.
 
-    def __init__(self, context: NodeContext, gossip: GossipBackend, peers: PeerTable, transport: Transport) -> None:
-        self._context = context
+    Args:
+        ask_extension: Calls `Extension.answer`.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        gossip: GossipBackend,
+        peers: PeerTable,
+        uploads: Uploads,
+        ask_extension: Callable[[bytes, bytes], bytes | Refusal],
+    ) -> None:
         self._ledger = context.ledger
         self._offload = context.offload
         self._gossip = gossip
         self._peers = peers
-        self._uploads = Uploads(context, peers, transport)
+        self._uploads = uploads
+        self._ask_extension = ask_extension
         self._non_member_threads = asyncio.Semaphore(MAX_NON_MEMBER_THREADS)
         self._part_lists: dict[bytes, PartHashes] = {}
         self._num_cached_hashes = 0
@@ -121,7 +110,7 @@ class Service:
                 return await self._serve_part(peer_id, message)
             case GetPartHashes():
                 async with self._limit_threads(peer_id):
-                    return await self._list_parts(message.hash)
+                    return await self._list_parts(await self._choose_blobs(peer_id, message.hash), message.hash)
             case Hello():
                 return self._welcome(peer_id, message)
             case GetGenesis() if message.run_id != self._ledger.run_id:
@@ -130,26 +119,11 @@ class Service:
                 return GenesisReply(data=encode_genesis(self._ledger.genesis))
             case GetDecisions():
                 return DecisionsReply(decisions=tuple(decision.wire for decision in self._ledger.roster.signed))
-            case Submission():
-                return self._take_submission(peer_id, message)
+            case ExtensionRequest():
+                reply = self._ask_extension(peer_id, message.data)
+                return reply if isinstance(reply, Refusal) else ExtensionReply(data=reply)
             case _:
                 return Refusal(reason="kind", text=f"a {type(message).__name__} is not a request")
-
-    def _take_submission(self, peer_id: bytes, submission: Submission) -> Message:
-        aggregator = self._context.aggregator
-        if aggregator is None or not aggregator.is_active:
-            return Refusal(reason="not sealer", text="this node does not take the updates of guests now")
-        # A flood may have pushed the guest out of the peer table, but its connection is still open.
-        peer = self._peers.get(peer_id)
-        receipt = aggregator.submit(peer_id, submission, PeerAddress(id=peer_id) if peer is None else peer.address)
-        if receipt.state == "full":
-            return replace(receipt, other_aggregators=tuple(map(to_peer_info, self._list_sealers())))
-        return receipt
-
-    def _list_sealers(self) -> list[PeerAddress]:
-        """Return the addresses of the first few sealers, other than this node."""
-        sealers = map(self._peers.get, self._ledger.records.sealers_in_turn[:MAX_OTHER_AGGREGATORS])
-        return [sealer.own_address for sealer in sealers if sealer is not None and sealer.own_address is not None]
 
     def _refuse_other_run(self) -> Refusal:
         return Refusal(reason="run", text=f"this node belongs to run {self._ledger.run_id.hex()[:8]}")
@@ -160,9 +134,9 @@ class Service:
         if hello.address.id != peer_id:
             return Refusal(reason="identity", text="the key in the Hello message differs from the connection's key")
         neighbors = self._peers.sample(NUM_WELCOME_PEERS, exclude=peer_id)
-        # Always list the first few sealers, so that guests can find one.
         listed = {peer_id, *(address.id for address in neighbors)}
-        neighbors += [address for address in self._list_sealers() if address.id not in listed]
+        sealers = self._peers.list_own_addresses(self._ledger.records.sealers_in_turn[:NUM_WELCOME_SEALERS])
+        neighbors += [address for address in sealers if address.id not in listed]
         self._peers.record_greeting(peer_id, hello, hello.run_id)
         own = self._gossip.make_hello()
         return Welcome(
@@ -174,40 +148,39 @@ class Service:
             proof=own.proof,
         )
 
+    async def _choose_blobs(self, peer_id: bytes, digest: bytes) -> BlobStorage:
+        """Return the outbox if it has this blob and the peer may read it, and otherwise the ledger's blobs."""
+        store = self._ledger.store
+        may_read_outbox = self._ledger.genesis.is_public and peer_id in self._ledger.roster.sealers
+        if may_read_outbox and await self._offload(store.outbox.has, digest):
+            return store.outbox
+        return store.blobs
+
     async def _serve_part(self, peer_id: bytes, request: GetBlob) -> Message:
         async with self._limit_threads(peer_id):
-            unsent = self._ledger.outbox.unsent
-            if unsent is not None and request.hash == unsent.body.delta_hash and peer_id in self._ledger.roster.sealers:
-                self._uploads.count_own_update(_count_part_bytes(request, unsent.body.delta_bytes))
-            elif self._ledger.genesis.is_public and not self._peers.is_member(peer_id):
+            blobs = await self._choose_blobs(peer_id, request.hash)
+            if self._ledger.genesis.is_public and not self._peers.is_member(peer_id):
                 # "Busy" tells the peer that asking again is worthwhile, so it must not be said of a missing blob.
                 try:
-                    total_bytes = await self._offload(self._ledger.store.blobs.size, request.hash)
+                    total_bytes = await self._offload(blobs.size, request.hash)
                 except BlobMissing:
                     return _refuse_missing(request.hash)
                 num_bytes = _count_part_bytes(request, total_bytes)
                 if not self._uploads.admit(peer_id, num_bytes, is_urgent=request.is_urgent):
                     return Refusal(reason="busy", text="this node is uploading to other peers; ask another one")
-            return await self._offload(self._read_part, request)
+            reply = await self._offload(_read_part, blobs, request)
+            if blobs is self._ledger.store.outbox and isinstance(reply, BlobPart):
+                self._uploads.count_own_update(len(reply.data))
+            return reply
 
-    def _read_part(self, request: GetBlob) -> Message:
-        length = min(request.length, MAX_PART_BYTES)
-        try:
-            blobs = self._ledger.store.blobs
-            return BlobPart(
-                data=blobs.read_range(request.hash, request.offset, length), total_bytes=blobs.size(request.hash)
-            )
-        except BlobMissing:
-            return _refuse_missing(request.hash)
-
-    async def _list_parts(self, digest: bytes) -> Message:
+    async def _list_parts(self, blobs: BlobStorage, digest: bytes) -> Message:
         """Return the hashes of a blob's parts. A large blob is hashed only once, however many peers ask."""
         async with self._hashing_locks.setdefault(digest, asyncio.Lock()):
             part_list = self._part_lists.get(digest)
             if part_list is not None:
                 return part_list
             try:
-                part_list = await self._offload(self._hash_parts, digest)
+                part_list = await self._offload(self._hash_parts, blobs, digest)
             except BlobMissing:
                 return _refuse_missing(digest)
             if len(part_list.hashes) > 1:
@@ -218,8 +191,7 @@ class Service:
                 self._num_cached_hashes -= len(oldest.hashes)
             return part_list
 
-    def _hash_parts(self, digest: bytes) -> PartHashes:
-        blobs = self._ledger.store.blobs
+    def _hash_parts(self, blobs: BlobStorage, digest: bytes) -> PartHashes:
         num_bytes = blobs.size(digest)
         hashes = []
         whole = blake3()
@@ -228,9 +200,19 @@ class Service:
             hashes.append(blake3(part).digest())
             whole.update(part)
         if whole.digest() != digest:  # A list of damaged parts would stay in the cache after the blob is repaired.
-            self._ledger.sums.read_blob(digest)  # A full read drops the damaged file, and `Repair` replaces it.
+            with suppress(StoreCorrupt):
+                blobs.get(digest)  # A full read sets the damaged file aside.
             raise BlobMissing
         return PartHashes(total_bytes=num_bytes, hashes=tuple(hashes))
+
+
+def _read_part(blobs: BlobStorage, request: GetBlob) -> Message:
+    length = min(request.length, MAX_PART_BYTES)
+    try:
+        data = blobs.read_range(request.hash, request.offset, length)
+        return BlobPart(data=data, total_bytes=blobs.size(request.hash))
+    except BlobMissing:
+        return _refuse_missing(request.hash)
 
 
 def _count_part_bytes(request: GetBlob, total_bytes: int) -> int:

@@ -9,9 +9,9 @@ traffic evenly. `relaying` is the side that downloads. See docs/design/aggregati
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from dataclasses import dataclass
 
-from spikemesh.swarm.codec import Selection
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.peers import PeerTable
 from spikemesh.swarm.transport import Transport
@@ -44,7 +44,13 @@ class _Permit:
 
 
 class Uploads:
-    """The upload permits of a node, and the *allowance* of a guest, which is how much more it is willing to upload."""
+    """The upload permits of a node, and a guest's *allowance*, which is how much more it is willing to upload.
+
+    Attributes:
+        favored_keys: The non-members that come before other new keys, the most favored one first. An aggregator
+            puts its slots' holders here.
+        is_paused: Whether the node needs its uplink for its own outbox, and tells all non-members that it is busy.
+    """
 
     def __init__(self, context: NodeContext, peers: PeerTable, transport: Transport) -> None:
         self._context = context
@@ -58,6 +64,8 @@ class Uploads:
         self._drained_s = 0.0
         self._allowance_bytes = FIRST_ALLOWANCE_BYTES
         self._credited_bytes = 0
+        self.favored_keys: Collection[bytes] = ()
+        self.is_paused = False
 
     def count_own_update(self, num_bytes: int) -> None:
         """Take a part of this guest's own update out of the allowance. It is always sent, and needs no permit."""
@@ -73,7 +81,7 @@ class Uploads:
         """
         if num_bytes <= SMALL_MESSAGE_BYTES and peer_id not in self._permits:
             return True  # A refusal and a second request would cost almost as much.
-        if self._is_link_needed():
+        if self.is_paused:
             return False
         self._credit_downloads()
         if self._allowance_bytes <= 0 and not is_urgent and not self._context.is_member:
@@ -89,12 +97,6 @@ class Uploads:
         permit.reserved_until_s = max(permit.reserved_until_s, now_s + num_bytes / LINGER_BYTES_PER_S)
         self._spend(num_bytes)
         return True
-
-    def _is_link_needed(self) -> bool:
-        """Return whether this guest is too slow to send whole updates, and is trying to deliver a partial one."""
-        ledger = self._context.ledger
-        unsent = ledger.outbox.unsent
-        return unsent is not None and unsent.body.delta_bytes < Selection().count_bytes(ledger.num_coordinates)
 
     def _spend(self, num_bytes: int) -> None:
         self._allowance_bytes = max(self._allowance_bytes - num_bytes, -MAX_ALLOWANCE_BYTES)
@@ -121,9 +123,7 @@ class Uploads:
 
         # If all guests took turns, none would have a whole blob, and could pass it on, until all have. The one with the
         # oldest slot therefore keeps its permit. The others take turns with the second, in case it stalls.
-        aggregator = self._context.aggregator
-        placed = () if aggregator is None else aggregator.slot_holders
-        rivals = [key for key in placed if key == peer_id or key in self._permits]
+        rivals = [key for key in self.favored_keys if key == peer_id or key in self._permits]
         oldest = max(rivals, key=self._is_established, default=None)
 
         def compute_rank(key: bytes, current_use_s: float) -> tuple[bool, bool, bool, float]:

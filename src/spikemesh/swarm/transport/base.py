@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Literal, Protocol
 
-from spikemesh.errors import PeerUnreachable
+from spikemesh.errors import PeerRefused, PeerUnreachable
 
 ID_BYTES = 32
 
@@ -148,14 +148,21 @@ class TransportStatistics:
 
 
 class Transport(Protocol):
-    """Sends requests to peers and serves theirs. Use it from a single event loop between `start` and `close`."""
+    """Sends requests to peers and serves theirs. Use it from a single event loop between `open` and `close`."""
 
     @property
     def address(self) -> PeerAddress:
-        """The address at which peers can reach this node. It is available after `start`."""
+        """The address at which peers can reach this node. It is available after `open`."""
+
+    async def open(self) -> None:
+        """Get ready to send requests. Until `start`, peers that send one are told that this node is starting.
+
+        Raises:
+            TransportError: If no socket can be opened.
+        """
 
     async def start(self, handler: Handler) -> None:
-        """Start accepting connections and pass each incoming request to `handler`.
+        """Pass each incoming request to `handler` from now on. This opens the transport, unless it is open.
 
         Raises:
             TransportError: If no socket can be opened.
@@ -181,14 +188,16 @@ class Transport(Protocol):
 class FrameKind(IntEnum):
     """The first byte of a frame.
 
-    `FAILED` and `TOO_LARGE` are error replies without a body. `FAILED` means that the handler failed. `TOO_LARGE`
-    rejects an oversized request, and its length field holds the largest request size that the replying node accepts.
+    The last three are error replies without a body. `FAILED` means that the handler failed. `TOO_LARGE` rejects an
+    oversized request, and its length field holds the largest request size that the replying node accepts. `STARTING`
+    means that the node takes no requests yet.
     """
 
     REQUEST = 0
     REPLY = 1
     FAILED = 2
     TOO_LARGE = 3
+    STARTING = 4
 
 
 HEADER = struct.Struct(">BI")
@@ -205,6 +214,8 @@ def check_reply(peer: PeerAddress, kind: int, num_bytes: int, max_reply_bytes: i
         raise PeerUnreachable(f"peer {peer} failed to handle the request")
     if kind == FrameKind.TOO_LARGE:
         raise PeerUnreachable(f"request is too large: peer {peer} accepts at most {num_bytes} bytes")
+    if kind == FrameKind.STARTING:
+        raise PeerRefused(f"peer {peer} is still starting", "starting")
     if kind != FrameKind.REPLY:
         raise PeerUnreachable(f"peer {peer} sent a frame of kind {kind} instead of a reply")
     if num_bytes > max_reply_bytes:

@@ -67,9 +67,12 @@ class P2PTransport:
             relay is tried, and not just the one that the peer has advertised.
         dial_timeout_s: The time allowed for establishing a connection.
         limits: Bounds on the resources that peers can consume.
-        is_member: Returns whether a peer is a member. Part of the capacity in `limits` is reserved for members.
-        is_established: Returns whether a peer is an established guest, which keeps its connection during a flood.
         limiter: Caps the upload rate. The default is unlimited.
+
+    Attributes:
+        is_member: Returns whether a peer is a member. Part of the capacity in `limits` is reserved for members. It may
+            be replaced at any time, because a new node learns who the members are only through this transport.
+        is_established: Returns whether a peer is an established guest, which keeps its connection during a flood.
     """
 
     def __init__(
@@ -92,12 +95,12 @@ class P2PTransport:
         self._bind = bind
         self._last_port = last_port
         self._dialer = Dialer(
-            normalize_urls(relay_urls), lambda peer_id: peer_id in contacts or is_member(peer_id), dial_timeout_s
+            normalize_urls(relay_urls), lambda peer_id: peer_id in contacts or self.is_member(peer_id), dial_timeout_s
         )
         self._limits = limits or Limits()
-        self._is_member = is_member
-        self._is_established = is_established
-        self._uplink = Uplink(limiter or RateLimiter(), is_member)
+        self.is_member = is_member
+        self.is_established = is_established
+        self._uplink = Uplink(limiter or RateLimiter(), lambda peer_id: self.is_member(peer_id))
         self._pool = ConnectionPool(self._limits, self._register, uplink=self._uplink, dialer=self._dialer)
         self._requests = InFlightRequests()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -116,7 +119,7 @@ class P2PTransport:
         return find_address(self._endpoint)
 
     async def wait_for_relay(self, timeout_s: float) -> bool:
-        """Return whether a relay accepts this node within `timeout_s`. This requires `start` and `relay_urls`."""
+        """Return whether a relay accepts this node within `timeout_s`. This requires `open` and `relay_urls`."""
         try:
             await asyncio.wait_for(self._endpoint.online(), timeout_s)
             return True
@@ -124,8 +127,16 @@ class P2PTransport:
             return False
 
     async def start(self, handler: Handler) -> None:
-        if self._endpoint is not None or self._closed:
+        if self._dispatcher is None:
+            await self.open()
+        assert self._dispatcher is not None
+        if self._dispatcher.handler is not None or self._closed:
             raise ValueError("a transport can be started only once")
+        self._dispatcher.handler = handler
+
+    async def open(self) -> None:
+        if self._endpoint is not None or self._closed:
+            raise ValueError("a transport can be opened only once")
         relay_urls = self._dialer.relay_urls
         self._endpoint = await bind_endpoint(self._bind, self._last_port, self._secret_key, relay_urls)
         self._dialer.endpoint = self._endpoint
@@ -135,7 +146,7 @@ class P2PTransport:
             host, _, _ = self._bind.rpartition(":")
             self._dialer.scout = await bind_endpoint(f"{host}:0", 0, secrets.token_bytes(32), ())
             self._spawn(refuse_all(self._dialer.scout))
-        self._dispatcher = Dispatcher(handler, self._limits, self._is_member)
+        self._dispatcher = Dispatcher(None, self._limits, lambda peer_id: self.is_member(peer_id))
         self._spawn(self._accept())
         self._spawn(self._close_idle())
 
@@ -194,7 +205,7 @@ class P2PTransport:
             connection.close(b"closed")
             return
         self._pool.add(connection)
-        self._pool.evict_excess(self._is_member, self._is_established)
+        self._pool.evict_excess(self.is_member, self.is_established)
         self._spawn(self._serve_until_closed(connection))
 
     async def _serve_until_closed(self, connection: Connection) -> None:

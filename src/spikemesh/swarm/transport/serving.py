@@ -102,13 +102,14 @@ class Dispatcher:
     members too, who count as non-members until their greeting has been handled.
 
     Attributes:
+        handler: None until the transport has been started.
         receive_permits: Bound the memory of members' large requests, which stay unread until they have a permit.
         handler_permits: Bound the number of handlers that run at once.
         non_member_memory: Bounds the bytes of non-members' requests and of the replies to them.
     """
 
-    def __init__(self, handler: Handler, limits: Limits, is_member: MemberCheck = assume_member) -> None:
-        self._handler = handler
+    def __init__(self, handler: Handler | None, limits: Limits, is_member: MemberCheck = assume_member) -> None:
+        self.handler = handler
         self._limits = limits
         self.is_member = is_member
         self.non_member_memory = MemoryBudget(limits.max_non_member_bytes)
@@ -132,9 +133,11 @@ class Dispatcher:
 
     async def dispatch(self, peer: bytes, request: bytes) -> tuple[FrameKind, bytes]:
         """Return `(REPLY, reply)`, or `(FAILED, b"")` if the handler fails. The error is only logged locally."""
+        if self.handler is None:
+            return FrameKind.STARTING, b""
         try:
             async with asyncio.timeout(self._limits.handler_timeout_s):
-                reply = await self._handler(peer, request)
+                reply = await self.handler(peer, request)
             return FrameKind.REPLY, bytes(reply)
         except Exception:
             log.exception("failed to handle a request from peer %s (%d bytes)", peer.hex()[:10], len(request))

@@ -111,11 +111,12 @@ def plan(
     from spikemesh.lm.create import check_round_length
     from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
     from spikemesh.lm.dataset_review import review_dataset
-    from spikemesh.lm.plan.planner import Scenario, estimate_bytes_per_token, plan_run
+    from spikemesh.lm.plan.planner import Scenario, plan_run
+    from spikemesh.lm.plan.rules_of_thumb import estimate_bytes_per_token
     from spikemesh.models.new_run import choose_model, refuse_unused_overrides
     from spikemesh.models.spiking.family import SpikingFamily
     from spikemesh.models.spiking.size import estimate_spiking_size
-    from spikemesh.public.aggregator.traffic import HOME_LINK, parse_link
+    from spikemesh.run.config.link import HOME_LINK, parse_link
     from spikemesh.ui.cli.render.public_plan import iter_capacity_rows, iter_public_advice, iter_sealer_rows
 
     if not public:

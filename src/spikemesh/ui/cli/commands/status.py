@@ -20,9 +20,9 @@ from typing import Annotated
 import msgspec
 
 from spikemesh.errors import TicketError
-from spikemesh.public.status import REASONS, AggregatorStatistics, GuestStatistics
 from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_notices, format_age
+from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics, read_statistics
 from spikemesh.run.pause import read_pause
 from spikemesh.ui.cli.options import JSON_OPTION, NODE_ARGUMENT
@@ -213,6 +213,8 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
 
 
 def _build_guest_rows(guest: GuestStatistics) -> Iterator[tuple[str, str]]:
+    from spikemesh.public.reasons import REASONS  # A private run does without that package.
+
     updates = format_count(guest.num_credited_updates, "update")
     credit = f"{format_tokens(guest.num_credited_tokens)} tokens in {updates}"
     yield "your credit", f"{credit}; your key is {'established' if guest.is_established else 'still new'}"

@@ -1,10 +1,10 @@
-"""Encode and decode *sign deltas*, the updates that guests send to a sealer.
+"""Encode and decode *sign deltas*, the updates that guests send to an aggregator.
 
 A sign delta has the sign of every change, and one scale for each group of 128 coordinates. The scale is the mean
 magnitude of the group, which minimizes the squared error (Karimireddy et al. 2019). That makes 1.06 bits per parameter.
 A guest with a slow uplink sends only every 2nd, 4th, 8th or 16th group, and other groups in its next update.
 
-Only a sealer reads a sign delta, and adds it up in floating point. It is never a part of the run's history. See
+Only an aggregator reads a sign delta, and adds it up in floating point. It is never a part of the run's history. See
 docs/design/wire-format.md for the specification.
 
 Shape letters: A is the number of coordinates, and G a number of groups.

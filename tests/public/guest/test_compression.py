@@ -16,10 +16,12 @@ from torch import nn
 
 from spikemesh.diloco.mirror import Mirror
 from spikemesh.diloco.outer import OuterConfig, OuterOptimizer
-from spikemesh.diloco.outer.step import MAX_GUEST_MOMENTUM, UNSENT_DECAY, Floats, compute_guest_momentum
+from spikemesh.diloco.outer.step import UNSENT_DECAY, Floats
 from spikemesh.errors import UpdateWithheld
 from spikemesh.lm.train.trainer import DeviceWeights
-from spikemesh.swarm.codec import Selection, SignDelta, read_signs, view_weights, write_tensors
+from spikemesh.public.guest.rounds import MAX_MOMENTUM, compute_guest_momentum, extract_signs
+from spikemesh.public.signs import Selection, SignDelta, read_signs
+from spikemesh.swarm.codec import view_weights, write_tensors
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, vector
 from tests.diloco.outer.test_optimizer import SIZE, get_live, make_noise, make_optimizer, move
 
@@ -27,9 +29,9 @@ QUARTER_BYTES = Selection(4).count_bytes(SIZE)
 
 
 def send(optimizer: OuterOptimizer, num_workers: int = 8, **options: Any) -> Floats:
-    """End a round, and return the values [A] that its sealer reads."""
-    result = optimizer.compute_guest_update(num_workers, **options)
-    return read_signs(result.delta, num_coordinates=optimizer.num_coordinates)[:]
+    """End a round, and return the values [A] that its aggregator reads."""
+    delta = extract_signs(optimizer, num_workers, **options)
+    return read_signs(delta, num_coordinates=optimizer.num_coordinates)[:]
 
 
 @given(st.sampled_from([1, 2, 4]), st.integers(1, 100), st.integers(0, 1000))
@@ -51,7 +53,7 @@ def test_the_rounding_error_and_a_head_start_stay_in_the_model(stride: int, num_
 
 
 def test_only_a_guest_among_others_takes_a_head_start() -> None:
-    assert [compute_guest_momentum(num_workers, 1000) for num_workers in (1, 1000)] == [0, MAX_GUEST_MOMENTUM]
+    assert [compute_guest_momentum(num_workers, 1000) for num_workers in (1, 1000)] == [0, MAX_MOMENTUM]
 
 
 def test_a_frozen_tensor_stays_as_it_is_even_if_it_shares_a_group() -> None:

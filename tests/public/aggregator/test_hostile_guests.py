@@ -1,4 +1,4 @@
-"""A sealer takes only what a guest may submit, and hostile guests cost the others nothing."""
+"""An aggregator takes only what a guest may submit, and hostile guests cost the others nothing."""
 
 from __future__ import annotations
 
@@ -9,15 +9,20 @@ from typing import Any
 
 import pytest
 
-from spikemesh.public.aggregator.schedule import get_max_update_tokens
-from spikemesh.public.limits import MAX_NEW_KEYS
-from spikemesh.swarm.codec import Rejection, Submission
+from spikemesh.public.limits import MAX_NEW_KEYS, get_max_update_tokens
+from spikemesh.public.protocol import Rejection, Submission
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract, Rollback
 from testbed.sealing import get_visible
 from testbed.simulator.cluster import make_budget_genesis
 from testbed.simulator.fixtures import THETA0, describe_aggregate, peer_id
-from testbed.simulator.guests import PUBLIC_GENESIS, SimulatedGuest, to_signs
+from testbed.simulator.guests import (
+    PUBLIC_GENESIS,
+    SimulatedGuest,
+    get_aggregator,
+    get_guest,
+    to_signs,
+)
 from tests.swarm.hostile.runs import FIRST_KEY, Attacker, Run, open_run
 
 GUEST = 20
@@ -28,7 +33,7 @@ pytestmark = pytest.mark.genesis(PUBLIC_GENESIS)
 @pytest.fixture
 @asynccontextmanager
 async def run(genesis: Genesis) -> AsyncIterator[Run]:
-    """A sealer, and a member that has trained one round. All nodes must have the exact sum in the end."""
+    """An aggregator, and a member that has trained one round. All nodes must have the exact sum in the end."""
     async with open_run("gossip", genesis) as run:
         await run.start(0)
         await run.start(1)
@@ -44,7 +49,7 @@ async def start_guest(run: Run) -> SimulatedGuest:
 
 
 @pytest.mark.genesis(make_budget_genesis(10**6, PUBLIC_GENESIS))
-async def test_sealer_rejects_what_breaks_the_rules_and_tells_its_user(run: Run) -> None:
+async def test_aggregator_rejects_what_breaks_the_rules_and_tells_its_user(run: Run) -> None:
     attacker = Attacker(run, None)
     await run.decide(BanKey(peer_id(FIRST_KEY)))
     cases: list[tuple[dict[str, Any], Rejection | None]] = [
@@ -65,7 +70,7 @@ async def test_sealer_rejects_what_breaks_the_rules_and_tells_its_user(run: Run)
     records = [attacker.sign(key, **fields) for key, (fields, _) in enumerate(cases)]
     assert await attacker.wait_for_outcomes(records) == [rejection for _, rejection in cases]
     assert run.count_aggregated() == 1
-    screened = {key: found.reason for key, found in run.admin.aggregator.queue.log.screened.items()}
+    screened = {key: found.reason for key, found in get_aggregator(run.admin).queue.log.screened.items()}
     assert screened == {peer_id(FIRST_KEY + key): rejection for key, (_, rejection) in enumerate(cases[:-1])}
 
 
@@ -80,14 +85,14 @@ async def test_guests_delta_stays_out_of_every_store(run: Run) -> None:
     attacker = Attacker(run, None)
     record = attacker.sign(0)
     await attacker.submit(record)
-    await run.cluster.wait_until(lambda: bool(run.admin.aggregator.queue.waiting), timeout_s=10)
+    await run.cluster.wait_until(lambda: bool(get_aggregator(run.admin).queue.waiting), timeout_s=10)
     assert not run.admin.ledger.store.blobs.has(record.body.delta_hash)
     await attacker.wait_for_outcomes([record])
     await run.converge()
     assert not any(node.ledger.store.blobs.has(record.body.delta_hash) for node in run.nodes.values())
 
 
-async def test_update_counts_once_even_at_another_sealer_and_after_a_retraction_and_a_restart(run: Run) -> None:
+async def test_update_counts_once_even_at_another_aggregator_and_after_a_retraction_and_a_restart(run: Run) -> None:
     attacker = Attacker(run, None)
     await run.decide(AddSealer(peer_id(1)))
     record = attacker.sign(0, seq=2)
@@ -103,7 +108,7 @@ async def test_update_counts_once_even_at_another_sealer_and_after_a_retraction_
 
 
 async def test_members_update_cannot_be_replayed_as_a_submission(run: Run) -> None:
-    """The attacker reaches the sealer first. The update would count twice, and turn the member into a guest."""
+    """The attacker reaches the aggregator first. The update would count twice, and turn the member into a guest."""
     record = run.sign(1, seq=2)
     await Attacker(run, None).submit(record)
     await run.cluster.clock.sleep(10)
@@ -119,9 +124,9 @@ async def test_replay_of_a_guests_record_without_its_delta_costs_the_guest_nothi
     attacker.withheld.add(record.body.delta_hash)
     await attacker.submit(record)
     await run.cluster.clock.sleep(3)
-    await guest.node.submitter.add(record, run.deltas[record.body.delta_hash])
+    await get_guest(guest.node).deliver(record, run.deltas[record.body.delta_hash])
     await run.cluster.wait_until(lambda: guest.num_used == 1, timeout_s=9)  # A download times out after 10 s.
-    assert not run.admin.aggregator.queue.log.screened
+    assert not get_aggregator(run.admin).queue.log.screened
 
 
 @pytest.mark.long
@@ -135,7 +140,7 @@ async def test_withheld_deltas_do_not_lock_a_new_guest_out(run: Run) -> None:
         await asyncio.gather(*map(attacker.submit, records))
         if second == 2:
             await guest.submit()
-        assert len(run.admin.aggregator.queue.downloading) <= MAX_NEW_KEYS
+        assert len(get_aggregator(run.admin).queue.downloading) <= MAX_NEW_KEYS
         await run.cluster.clock.sleep(1)
         if guest.num_used:
             break
@@ -149,7 +154,7 @@ async def test_key_that_ignores_its_due_time_gets_one_update_into_each_aggregate
         receipt = await attacker.submit(attacker.sign(0, seq))
         seq += receipt.state != "later"
         await run.cluster.clock.sleep(0.1)
-    assert run.admin.context.is_established(peer_id(FIRST_KEY))
+    assert get_aggregator(run.admin).queue.is_established(peer_id(FIRST_KEY))
     assert [entry.seq for aggregate in run.list_aggregates() for entry in aggregate.aggregate or ()] == [
         1,
         2,
@@ -165,7 +170,7 @@ async def test_check_ins_take_no_more_slots_than_a_cohort_has_and_do_not_lock_a_
     attacker = Attacker(run, None)
 
     async def check_in_all() -> list[str]:
-        check_ins = (attacker.send(key, run.admin, Submission()) for key in range(MAX_NEW_KEYS + 4))
+        check_ins = (attacker.send_submission(key, run.admin, Submission()) for key in range(MAX_NEW_KEYS + 4))
         return [receipt.state for receipt in await asyncio.gather(*check_ins)]
 
     assert (await check_in_all()).count("ready") == MAX_NEW_KEYS
@@ -182,35 +187,35 @@ async def test_check_ins_take_no_more_slots_than_a_cohort_has_and_do_not_lock_a_
 async def test_moderation_drops_waiting_work_and_clears_the_remainder(run: Run, action: str, is_closing: bool) -> None:
     """The decision arrives while the update waits in the queue, or while its aggregate is being computed."""
     attacker = Attacker(run, None)
-    sealer = run.admin
+    founder = run.admin
     await attacker.wait_for_outcomes([attacker.sign(1)])
-    aggregator = sealer.aggregator._screening.aggregator
-    assert aggregator.remainder is not None
-    first_id = next(iter(sealer.ledger.records)).id
+    screening = get_aggregator(founder)._screening
+    assert screening.remainder is not None
+    first_id = next(iter(founder.ledger.records)).id
     decision = {
         "ban": BanKey(peer_id(FIRST_KEY)),
         "rollback": Rollback(first_id),
         "retraction": Retract((first_id,)),
     }
-    offload = sealer.context.offload
+    offload = founder.context.offload
     events = []
-    sealer.events._listeners += (events.append,)
+    founder.events._listeners += (events.append,)
 
     async def decide_while_closing(work: Callable[..., Any], *args: Any) -> Any:
         result = await offload(work, *args)
-        if work == sealer.aggregator._screening.close:
-            await sealer.admin.apply(decision[action])
+        if work.__name__ == "_screen":
+            await founder.admin.apply(decision[action])
         return result
 
     if is_closing:
-        sealer.context.offload = decide_while_closing
+        founder.context.offload = decide_while_closing
     record = attacker.sign(0)
     await attacker.submit(record)
     if not is_closing:
-        await run.cluster.wait_until(lambda: bool(sealer.aggregator.queue.waiting), timeout_s=10)
-        await sealer.admin.apply(decision[action])
+        await run.cluster.wait_until(lambda: bool(get_aggregator(founder).queue.waiting), timeout_s=10)
+        await founder.admin.apply(decision[action])
         await run.cluster.clock.sleep(0.01)
-        assert sealer.aggregator._screening.aggregator.remainder is None  # A rollback replaces the aggregator.
+        assert get_aggregator(founder)._screening.remainder is None  # A rollback replaces the screening.
 
     # A retraction is not about this guest, whose update is lost only if it was mixed with the old remainder.
     expected = {
@@ -220,5 +225,5 @@ async def test_moderation_drops_waiting_work_and_clears_the_remainder(run: Run, 
     }[action]
     assert await attacker.wait_for_outcomes([record]) == [expected]
     assert run.count_aggregated(record.body.signer) == (expected is None)
-    assert (sealer.aggregator._screening.aggregator.remainder is None) == (expected is not None)
+    assert (get_aggregator(founder)._screening.remainder is None) == (expected is not None)
     assert any("withheld an aggregate, because a ban" in str(event) for event in events) == is_closing

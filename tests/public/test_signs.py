@@ -1,4 +1,4 @@
-"""Tests for sign deltas, the updates that guests send to a sealer.
+"""Tests for sign deltas, the updates that guests send to an aggregator.
 
 Shape letters: A is the number of coordinates.
 """
@@ -15,8 +15,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from spikemesh.errors import InvalidData
-from spikemesh.swarm.codec import Selection, SignDelta, encode_signs, read_signs, select_groups
-from spikemesh.swarm.codec.signs import CODES_PER_OCTAVE, GROUP_SIZE, HEADER, MAGIC, SCALES, STRIDES
+from spikemesh.public.signs import (
+    CODES_PER_OCTAVE,
+    GROUP_SIZE,
+    HEADER,
+    MAGIC,
+    SCALES,
+    STRIDES,
+    Selection,
+    SignDelta,
+    encode_signs,
+    read_signs,
+    select_groups,
+)
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from spikemesh.utils.files import scratch
 from tests.swarm.codec.test_delta import SPEC

@@ -1,0 +1,67 @@
+"""The states of a guest. It applies for a slot, waits, trains and delivers.
+
+    Idle -> Applying -> Training <-> Delivering
+               |  ^
+               v  |
+             Starting
+
+A guest goes from any state to `Waiting` if there is an obstacle, and to `Idle` if it stops training.
+`Guest._choose_state` has the rules. Each state is immutable, so the training loop's thread can read it at any time.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class Obstacle(StrEnum):
+    """Why a guest may not train."""
+
+    UNREACHABLE = "unreachable"
+    """No aggregator answers."""
+    FULL = "full"
+    """No aggregator has a free slot."""
+    BEHIND = "behind"
+    """The guest lacks several aggregates. Pausing also slows a run down to what its aggregator can upload."""
+    UNDELIVERED = "undelivered"
+    """No aggregator has finished downloading the last update."""
+    UNUSED = "unused"
+    """No aggregator uses the guest's updates."""
+
+
+@dataclass(frozen=True)
+class Idle:
+    """The node does not train as a guest, and leaves its slot to others."""
+
+
+@dataclass(frozen=True)
+class Applying:
+    """The guest asks for a slot, and has no answer yet. It may train meanwhile, but its round cannot end."""
+
+
+@dataclass(frozen=True)
+class Starting:
+    """A newcomer has a slot, and keeps it while it downloads the model and starts its trainer."""
+
+
+@dataclass(frozen=True)
+class Waiting:
+    """Training is paused, and resumes by itself once the obstacle is gone."""
+
+    obstacle: Obstacle
+
+
+@dataclass(frozen=True)
+class Training:
+    """The guest has a slot. Its next update is due when `Clock.boottime_s` reaches `due_s`."""
+
+    due_s: float
+
+
+@dataclass(frozen=True)
+class Delivering:
+    """The last update waits in the outbox. The guest trains on, but its round cannot end."""
+
+
+State = Idle | Applying | Starting | Waiting | Training | Delivering

@@ -1,0 +1,132 @@
+"""The messages between a guest and an aggregator. The guest sends a `Submission`, and gets a `Receipt` in reply.
+
+They are MessagePack maps, which travel as the data of an `ExtensionRequest` and of its reply. The update's delta is not
+part of them, because the aggregator downloads it when its link has room. See docs/design/wire-format.md.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from spikemesh.swarm.codec import ExtensionReply, ExtensionRequest, PeerInfo
+from spikemesh.swarm.codec.canonical import encode, parse
+from spikemesh.swarm.codec.messages import Counter, EncodedRecord, Size, check_peer
+from spikemesh.swarm.crdt.records import MAX_COUNTER
+from spikemesh.swarm.sync.rpc import REQUEST_TIMEOUT_S, call_peer
+from spikemesh.swarm.transport import PeerAddress, Transport
+
+MAX_OTHER_AGGREGATORS = 4
+MAX_OUTCOMES = 16
+
+
+class Rejection(StrEnum):
+    """Why an aggregator has not used a guest's update. The guest puts this into words, so no aggregator's text is shown."""
+
+    BANNED = "banned"
+    ROLLED_BACK = "rolled back"
+    """The run was rolled back after the update's round began."""
+    FINISHED = "finished"
+    """The run's budget is spent."""
+    INVALID = "invalid"
+    """The update is malformed, or its signer is a member."""
+    COPY = "copy"
+    """The update repeats an earlier one."""
+    LOW_REPUTATION = "low reputation"
+    """The key's recent updates do not lower the loss on the aggregator's private data."""
+    NEW_KEY_LIMIT = "new key limit"
+    """The key is not established yet, and other new keys have taken the room. The update still earns reputation."""
+    SCALED_DOWN = "scaled down"
+    """An aggregate holds and credits the update, but with less than `NEGLIGIBLE_WEIGHT`."""
+    HARMFUL = "harmful"
+    """The aggregate raised the loss with this update, and not without it. The key loses its standing."""
+    WITHHELD = "withheld"
+    """The aggregator could not check or publish the aggregate, or even its shortest step was harmful."""
+    LOST = "lost"
+    """An aggregator has taken the update, but no aggregate credits it. The guest finds this out by itself."""
+
+
+BLAMELESS = frozenset({Rejection.NEW_KEY_LIMIT, Rejection.ROLLED_BACK, Rejection.FINISHED})
+"""The rejections against which neither another aggregator nor a pause would help."""
+
+
+class Submission(msgspec.Struct, frozen=True, kw_only=True):
+    """Offers the sender's own update to an aggregator. The guest repeats it until the aggregator has downloaded the delta.
+
+    Without a `record`, the guest only *checks in*: it asks for a slot in a cohort, and for the outcomes of its updates.
+    `start_time_s` is the Unix time at which the guest's node has started. It tells two copies of one folder apart.
+    """
+
+    record: EncodedRecord | None = None
+    start_time_s: Annotated[float, Meta(ge=0, le=MAX_COUNTER)] = 0.0
+
+
+class Outcome(msgspec.Struct, frozen=True, array_like=True):
+    """What has become of the guest's update with this sequence number. Without a `rejection`, an aggregate has used it."""
+
+    seq: Counter
+    rejection: Rejection | None
+
+
+SubmissionState = Literal["ready", "downloading", "queued", "judged", "later", "full"]
+
+
+class Receipt(msgspec.Struct, frozen=True, kw_only=True):
+    """The reply to `Submission`.
+
+    Attributes:
+        state: "ready" if a guest that checks in has a slot. "downloading" while the guest must keep the delta, and
+            "queued" once the aggregator has it. "judged" if `outcomes` says whether the offered update was used or
+            rejected. "later" if the guest must offer it again after this cohort, and "full" if the cohort has no slot
+            for this guest, which may then try another aggregator.
+        due_s: When the guest should hand over its next update, in seconds from now.
+        max_bytes: How large that update may be, if it is to arrive in time.
+        outcomes: What has become of this guest's recent updates, oldest first.
+        follows_older_process: Whether this key's previous submission had an earlier `start_time_s`.
+        aggregate_seq: The sequence number of this aggregator's newest aggregate, from which a guest sees how many it
+            lacks.
+        other_aggregators: Where else to ask if this aggregator is full. A newcomer's ticket may be older than they are.
+    """
+
+    state: SubmissionState
+    due_s: Annotated[float, Meta(ge=0, le=MAX_COUNTER)]
+    max_bytes: Size
+    outcomes: Annotated[tuple[Outcome, ...], Meta(max_length=MAX_OUTCOMES)] = ()
+    follows_older_process: bool = False
+    aggregate_seq: Counter = 0
+    other_aggregators: Annotated[tuple[PeerInfo, ...], Meta(max_length=MAX_OTHER_AGGREGATORS)] = ()
+
+
+_SUBMISSION_DECODER = msgspec.msgpack.Decoder(Submission)
+_RECEIPT_DECODER = msgspec.msgpack.Decoder(Receipt)
+
+
+def decode_submission(data: bytes) -> Submission:
+    """Decode a guest's request, or raise `InvalidData`. Its record is still encoded, and has not been verified."""
+    return parse(_SUBMISSION_DECODER, data, "submission")
+
+
+def decode_receipt(data: bytes) -> Receipt:
+    """Decode and validate an aggregator's reply, or raise `InvalidData`."""
+    receipt = parse(_RECEIPT_DECODER, data, "receipt")
+    for peer in receipt.other_aggregators:
+        check_peer(peer)
+    return receipt
+
+
+async def send_submission(
+    transport: Transport, aggregator: PeerAddress, submission: Submission, timeout_s: float = REQUEST_TIMEOUT_S
+) -> Receipt:
+    """Send a submission, and return its receipt.
+
+    Raises:
+        PeerRefused: The peer is no aggregator, or cannot screen updates now.
+        PeerUnreachable: No reply arrived within `timeout_s`.
+        InvalidData: The reply is malformed.
+    """
+    request = ExtensionRequest(data=encode(submission))
+    reply = await call_peer(transport, aggregator, request, ExtensionReply, timeout_s)
+    return decode_receipt(reply.data)

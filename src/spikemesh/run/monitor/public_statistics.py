@@ -1,0 +1,97 @@
+"""The fields of `status.json` that only a public run has. `spikemesh.public.status` fills them in."""
+
+from __future__ import annotations
+
+import msgspec
+
+from spikemesh.notices import Notice
+from spikemesh.utils.units import format_count
+
+MIN_USED_SHARE = 0.8
+MIN_RECENT_UNUSED = 6
+"""An aggregator warns if it has used less than this share of its recent updates, and at least this many were not used."""
+
+
+class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """What has become of this guest's updates, over the whole run."""
+
+    num_credited_updates: int = 0
+    """The number of this guest's updates in the run's aggregates."""
+    num_credited_tokens: int = 0
+    is_established: bool = False
+    """Whether the newest aggregate that lists this guest says that it is free of the limits on new keys."""
+    num_submitted: int = 0
+    num_pending: int = 0
+    """The number of updates that are on their way to an aggregator, or wait for its next aggregate."""
+    credit_in_s: float | None = None
+    """The time within which the next credit is expected. None if the guest has no round, or waits for an aggregator."""
+    num_unused: int = 0
+    num_unused_in_a_row: int = 0
+    last_reason: str = ""
+    """Why the last unused update was not used, as a value of `Rejection`. "finished" is cleared if the run resumes."""
+    notices: tuple[Notice, ...] = ()
+    """The guest's current problems."""
+
+
+class ScreenedGuest(msgspec.Struct, frozen=True, kw_only=True):
+    """A guest whose updates this aggregator has rejected since it started. Its name is untrusted text."""
+
+    id: str
+    name: str
+    reputation: float
+    num_rejected: int
+    reason: str
+    """Why the last of them was rejected. It is a value of `Rejection`."""
+    is_current: bool = True
+    """Whether that was the guest's latest update."""
+
+
+class AggregatorStatistics(msgspec.Struct, frozen=True, kw_only=True):
+    """How this aggregator aggregates its guests' updates."""
+
+    num_guests: int = 0
+    """The number of guests whose reputation this aggregator knows, including those of other aggregators."""
+    num_established: int = 0
+    link: str = ""
+    """The speeds that this aggregator assumes for its connection, as DOWN/UP in Mbit/s."""
+    num_slots: int = 0
+    """The number of guests that this connection carries."""
+    num_taken_slots: int = 0
+    num_waiting: int = 0
+    """The numbers of guests that have a slot, and that have asked for one in vain during the last round."""
+    num_queued: int = 0
+    """The number of updates that are being downloaded, or wait for the next aggregate."""
+    num_aggregates: int = 0
+    """The number of this aggregator's aggregates in the model."""
+    round_s: float = 0.0
+    """The length of this aggregator's rounds."""
+    round_left_s: float = 0.0
+    num_recent: int = 0
+    """The number of updates that this aggregator has judged in its last 16 rounds."""
+    num_recent_used: int = 0
+    is_recent_established: bool = False
+    """Whether those numbers cover only established guests. They do if any were active."""
+    main_reason: str = ""
+    """The most frequent reason why those updates were not used. It is empty, or a value of `Rejection`."""
+    screened: tuple[ScreenedGuest, ...] = ()
+    """Some guests whose updates were rejected. The current cases come first, and then the most frequent ones."""
+    outage: str | None = None
+    """Why this aggregator cannot screen updates now, or None if it can."""
+    notices: tuple[Notice, ...] = ()
+    """The aggregator's current problems."""
+
+    @property
+    def used_share(self) -> float | None:
+        """The share of the recent updates that were used, or None if there were none."""
+        return self.num_recent_used / self.num_recent if self.num_recent else None
+
+    @property
+    def is_much_unused(self) -> bool:
+        """Whether more of the recent updates were not used than chance explains."""
+        num_unused = self.num_recent - self.num_recent_used
+        return num_unused >= MIN_RECENT_UNUSED and self.num_recent_used < MIN_USED_SHARE * self.num_recent
+
+    def describe_use(self) -> str:
+        guests = "established guests" if self.is_recent_established else "new guests"
+        text = f"{self.used_share or 0:.0%} of {format_count(self.num_recent, 'recent update')} from {guests}"
+        return f"{text} (main cause: {self.main_reason})" if self.main_reason else text
