@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from spikemesh.swarm.codec import encode_genesis
+from spikemesh.swarm.crdt.records import FORMAT
 from tests.swarm.codec.examples import GENESIS
 
 VALID: dict[str, Any] = msgspec.msgpack.decode(encode_genesis(GENESIS))
@@ -35,7 +36,7 @@ def _invalid_fields() -> Iterator[tuple[str, Any]]:
         yield "name", name
     for value in (0, True, None, "x" * 257):
         yield "architecture", value
-    for value in (0, 4, 6, -1, 1 << 70 - 7, None, "4"):
+    for value in (0, FORMAT - 1, FORMAT + 1, -1, 1 << 70 - 7, None, str(FORMAT)):
         yield "format", value
     for value in (0.0, -1.0, 1e-3, 1e6, math.nan, math.inf, 300, "300"):
         yield "round_s", value

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from spikemesh.swarm.codec import MAX_RECORD_BYTES
+from spikemesh.swarm.codec.messages import PROTOCOL_VERSION
 
 HASH = bytes(32)
 PEER_ID = b"\x01" * 32
@@ -41,8 +42,8 @@ def _encode_sync(last_field: bytes) -> bytes:
 
 
 def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
-    yield "hello", {"run_id": HASH[:31], "address": PEER, "version": 4}
-    for version in (0, 3, -1, 1 << 20, "1"):
+    yield "hello", {"run_id": HASH[:31], "address": PEER}
+    for version in (0, PROTOCOL_VERSION - 1, -1, 1 << 20, "1"):
         yield "hello", {"run_id": HASH, "address": PEER, "version": version}
     for change in (
         {"id": b""},
@@ -53,7 +54,7 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
         {"relay_url": "https://\n"},
         {"relay_url": "https://\u00e9"},
     ):
-        yield "hello", {"run_id": HASH, "address": {**PEER, **change}, "version": 4}
+        yield "hello", {"run_id": HASH, "address": {**PEER, **change}}
     for address in (
         "",
         ":",
@@ -103,7 +104,7 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
         yield "receipt", receipt | {"max_bytes": max_bytes}
     yield "receipt", receipt | {"outcomes": [[1, 7]]}
     yield "receipt", receipt | {"outcomes": [[1, None]] * 17}
-    yield "hello", {"run_id": HASH, "address": PEER, "version": 4, "name": "x" * 33}
+    yield "hello", {"run_id": HASH, "address": PEER, "name": "x" * 33}
     yield "refusal", {"reason": "x" * 33, "text": ""}
     yield "refusal", {"reason": "x", "text": "x" * 1025}
     yield from (("sync", {**change, **SYNC, **change}) for change in _invalid_sync_fields())
