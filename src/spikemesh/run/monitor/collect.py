@@ -208,10 +208,10 @@ def _describe_aggregator(node: Node) -> AggregatorStatistics | None:
     return AggregatorStatistics(
         num_guests=len(guests),
         num_established=sum(entry.is_established for key, entry in guests.items() if key not in records.roster.banned),
-        link=str(aggregator.queue.places.link),
-        num_slots=aggregator.queue.places.capacity,
+        link=str(aggregator.queue.slots.link),
+        num_slots=aggregator.queue.slots.capacity,
         num_taken_slots=len(aggregator.slot_holders),
-        num_waiting=aggregator.queue.places.num_waiting,
+        num_waiting=aggregator.queue.slots.num_waiting,
         num_queued=aggregator.queue.num_updates,
         num_aggregates=num_sealed + num_unsealed,
         round_s=aggregator.schedule.round_s,
