@@ -16,7 +16,7 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.utils.units import format_count, format_tokens
 
 DATA_GB = 1000
-NUM_SEALERS = 3
+NUM_AGGREGATORS = 3
 SCENARIO = Scenario(
     num_workers=200,
     mbit=50,
@@ -76,14 +76,14 @@ def render_settings() -> str:
 def render_public() -> str:
     rows = []
     for count in (10, 50, 200):
-        plan = _plan(num_workers=count, is_public=True, num_sealers=NUM_SEALERS, link=FAST_LINK)
+        plan = _plan(num_workers=count, is_public=True, num_aggregators=NUM_AGGREGATORS, link=FAST_LINK)
         timing = plan.timing
         guest_gb = f"{timing.download_bytes_per_day / 1e9:.0f}", f"{timing.upload_bytes_per_day / 1e9:.0f}"
-        sealer_mbit = f"{8 * plan.sealers.download_bytes_per_s / 1e6:.0f}"
-        rows.append((str(count), _format_minutes(timing.round_s), f"{plan.num_rounds:,}", *guest_gb, sealer_mbit))
+        aggregator_mbit = f"{8 * plan.aggregator.download_bytes_per_s / 1e6:.0f}"
+        rows.append((str(count), _format_minutes(timing.round_s), f"{plan.num_rounds:,}", *guest_gb, aggregator_mbit))
     guest_headings = "guest's download per day (GB)", "its upload (GB)"
-    headings = "guests", "round (min)", "rounds", *guest_headings, "sealer's traffic each way (Mbit/s)"
-    caption = f"These runs have {NUM_SEALERS} sealers, and train on {format_tokens(plan.num_tokens)} tokens."
+    headings = "guests", "round (min)", "rounds", *guest_headings, "aggregator's traffic each way (Mbit/s)"
+    caption = f"These runs have {NUM_AGGREGATORS} aggregators, and train on {format_tokens(plan.num_tokens)} tokens."
     return f"{caption}\n\n{_format_table(headings, rows)}"
 
 

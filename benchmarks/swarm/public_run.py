@@ -1,10 +1,10 @@
-"""Measure a public run, whose sealers aggregate the updates of their guests.
+"""Measure a public run, whose aggregators combine the updates of their guests.
 
 The parts are:
 
     attacks      the speedup of 16 emulated guests while 16 further keys attack (an hour)
     majority     the same with 64 attacking keys, for the three worst attacks (25 minutes)
-    one_pc       one sealer on a home line with `1b`: 50 guests, a crowd of 200, a flood, a slow line (simulated)
+    one_pc       one aggregator on a home line with `1b`: 50 guests, a crowd of 200, a flood, a slow line (simulated)
 
 The first two need the books, and cache each run in benchmarks/results/public_run. The benchmark `speedup` measures how
 much honest guests learn.

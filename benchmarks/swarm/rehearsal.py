@@ -2,7 +2,7 @@
 
 All nodes are real processes with default settings, in an emulated network. The organizer has one PC behind a NAT, and
 seven guests type the two commands on the run's page. One runs under Wine, one is slow, one attacks, and three come or
-go. The data server fails, the organizer's PC sleeps, a second sealer joins, and the network is split. The organizer
+go. The data server fails, the organizer's PC sleeps, a second aggregator joins, and the network is split. The organizer
 raises the budget and lowers the learning rate. One tuned AdamW worker then trains until it reaches the swarm's loss.
 
     short   Train `nano` on 2 million tokens.

@@ -1,8 +1,8 @@
 """Measure how many workers a swarm is worth.
 
 The *speedup* is the time that one tuned AdamW worker needs for the swarm's loss, over the swarm's time. All steps count
-as equally long, and waiting counts as time. The swarms are emulated with the product's worker and sealer code. Guests
-have three sealers that screen them, and each aggregate arrives a quarter of a round late. The parts are:
+as equally long, and waiting counts as time. The swarms are emulated with the product's worker and aggregator code.
+Guests have three aggregators that screen them, and each aggregate arrives a quarter of a round late. The parts are:
 
     short                16 members, and 4, 16 and 64 guests, for 20 rounds on `dict-gcide` (20 CPU minutes)
     spiking              1, 4 and 32 guests for 240 rounds on the books, with 0.2 M parameters (an hour)

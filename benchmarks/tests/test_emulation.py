@@ -51,19 +51,17 @@ def test_members_train_on_until_the_last_update_has_arrived(task: Task, latency:
 
 def test_guests_of_any_speed_send_one_update_per_round_and_lower_the_loss(task: Task) -> None:
     task = replace(task, train_config=CONFIG.with_num_updates(20))
-    (sealer,) = emulation.make_sealers(task, task.make_screening_model(task.corpus.held_out_text), 1)
+    (aggregator,) = emulation.make_aggregators(task, task.make_screening_model(task.corpus.held_out_text), 1)
     fast, slow = task.make_workers(2)
     guests = [
-        Volunteer(key=b"fast", worker=fast, step_duration=0.5, sealer=sealer),
-        Volunteer(key=b"slow", worker=slow, step_duration=2.0, sealer=sealer),
+        Volunteer(key=b"fast", worker=fast, step_duration=0.5, aggregator=aggregator),
+        Volunteer(key=b"slow", worker=slow, step_duration=2.0, aggregator=aggregator),
     ]
-    swarm = Swarm(task.theta0, guests, [sealer], latency=1.0)
+    swarm = Swarm(task.theta0, guests, [aggregator], latency=1.0)
     swarm.run(task.train_config)
-    tokens = [(outcome.key, outcome.num_tokens) for outcome in sealer.outcomes]
+    tokens = [(outcome.key, outcome.num_tokens) for outcome in aggregator.outcomes]
     assert sorted(tokens[:16]) == [(b"fast", 8 * STEP_TOKENS)] * 8 + [(b"slow", 2 * STEP_TOKENS)] * 8
-    assert [guest.delay for guest in guests] == [0.25, 0.5], (
-        "the slow guest merges an aggregate only after a whole step"
-    )
+    assert [guest.delay for guest in guests] == [0.25, 0.5], "the slow guest merges only after a whole step"
     first_loss = task.compute_loss(task.theta0)
     lone_gain = first_loss - task.compute_loss(emulation.train_alone(task))
     # So early in a run, steps add up linearly, and clipping takes half of the fast guest's update.

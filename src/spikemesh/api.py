@@ -79,7 +79,7 @@ def create(
             when no node is running.
         relay: The servers that forward traffic between nodes that cannot connect directly: `"public"` (the default),
             `"none"`, or URLs separated by commas. Tickets pass them on.
-        public: Whether guests (workers without an invite) may train too. Sealers screen and aggregate their updates.
+        public: Whether guests (workers without an invite) may train too. Aggregators screen and combine their updates.
             By default, only a run that continues a public one is public. Unlike `init --public`, this does not turn
             your own training off. Join with `train=False` to spare the guests the download of your updates.
         eval_data: Private text on which your node measures updates. The default is random parts of its dataset.
@@ -182,7 +182,7 @@ def join(
 
     The call returns as soon as the node is listening. Use `Run.wait` to wait for training to finish and `Run.leave` to
     stop the node. Joining the same folder again resumes where the node stopped. A new node of a public run first waits
-    until a sealer is online, which Ctrl-C or `spikemesh stop` interrupts.
+    until an aggregator is online, which Ctrl-C or `spikemesh stop` interrupts.
 
     Options are saved in the folder's `config.toml`. An argument that is None keeps its saved value, or the default
     given below if none was saved.

@@ -80,14 +80,14 @@ class Code(StrEnum):
     BRANCH_DISCARDED = auto()
     MODEL_SCORED = auto()
 
-    # Events of the admin, sealers and guests
+    # Events of the admin, sealers, aggregators and guests
     DECISIONS_NOT_APPLIED = auto()
     UPDATE_RETRACTED = auto()
     UPDATES_REMOVED = auto()
     ROLLED_BACK = auto()
     SEALER_ROLE_GAINED = auto()
     SEALER_ROLE_LOST = auto()
-    SEALER_LACKS_LOSS = auto()
+    AGGREGATOR_LACKS_LOSS = auto()
     SEAL_FAILED = auto()
     SCORING_FAILED = auto()
     COHORT_CLOSED = auto()

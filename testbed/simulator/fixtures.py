@@ -108,7 +108,7 @@ def make_update(
 
 
 def make_entry(key: bytes, seq: int = 1, num_updates: int = 1, **fields: Any) -> AggregateEntry:
-    """Return a guest's entry in an aggregate, with one token per update. `fields` sets other fields of `AggregateEntry`."""
+    """Return a guest's entry in an aggregate, with one token per update. `fields` sets its other fields."""
     defaults: dict[str, Any] = {"round": seq, "num_tokens": num_updates}
     return AggregateEntry(key=key, seq=seq, num_updates=num_updates, **defaults | fields)
 
@@ -121,12 +121,12 @@ def describe_aggregate(guests: Iterable[bytes | AggregateEntry], seq: int = 1) -
 
 
 def make_aggregate_update(
-    sealer: int, seq: int, guests: Iterable[bytes | AggregateEntry], **fields: Any
+    aggregator: int, seq: int, guests: Iterable[bytes | AggregateEntry], **fields: Any
 ) -> tuple[Record, bytes]:
-    """Return a signed aggregate and its delta. It counts only in a public run, so pass that run's `run_id` in `fields`."""
+    """Return a signed aggregate and its delta. It counts only in a public run, so pass that run's `run_id`."""
     defaults = {
-        "delta": make_delta(sealer * 1000 + seq + 500_000_000),
+        "delta": make_delta(aggregator * 1000 + seq + 500_000_000),
         "invite": None,
         **describe_aggregate(guests, seq),
     }
-    return make_update(sealer, seq, **defaults | fields)
+    return make_update(aggregator, seq, **defaults | fields)

@@ -199,13 +199,13 @@ def lose_sealer(world: World, fault: Fault) -> None:
     newcomer = world.join("newcomer")
     world.wait_until_up(newcomer)
     world.workers["sealer"] = newcomer
-    world.name_sealer(newcomer)
-    world.command(world.workers["admin"], lambda run: run.remove_sealer(lost.key))
+    world.name_aggregator(newcomer)
+    world.command(world.workers["admin"], lambda run: run.remove_aggregator(lost.key))
 
 
 def ban(world: World, fault: Fault) -> None:
     _ban(world, fault.target, NUM_DOOMED)
-    _ban(world, "eve", 0)  # Without a sealer, a guest makes at most the update that was already due.
+    _ban(world, "eve", 0)  # Without an aggregator, a guest makes at most the update that was already due.
 
 
 def _ban(world: World, role: str, num_doomed: int) -> None:

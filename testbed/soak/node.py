@@ -22,13 +22,13 @@ from spikemesh.diloco.outer.result import RoundResult, StepReport
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm import worker as training_side
 from spikemesh.models.model_functions import LANGUAGE_MODEL
+from spikemesh.public.guest import choice
 from spikemesh.public.screening import copies
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.codec import pages
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, Update
 from spikemesh.swarm.ledger.ledger import Ledger
-from spikemesh.swarm.roles import sealer_choice
 from spikemesh.ui.cli import main
 from spikemesh.ui.cli.commands import join
 from testbed.simulator.guests import QuadraticModel
@@ -49,8 +49,8 @@ MODEL = replace(
     estimate_typical_costs=None,
 )
 
-FAVORITE_VARIABLE = "SOAK_FAVORITE_SEALER"
-"""The key of the sealer that a guest asks first. Otherwise, chance could leave the witness without guests."""
+FAVORITE_VARIABLE = "SOAK_FAVORITE_AGGREGATOR"
+"""The key of the aggregator that a guest asks first. Otherwise, chance could leave the witness without guests."""
 
 CACHED_PAGES = 2
 NUM_FINGERPRINTS = 16
@@ -58,7 +58,7 @@ NUM_FINGERPRINTS = 16
 
 
 class Attempt(msgspec.Struct):
-    """An update that a trainer has handed to its node, or an aggregate that a sealer has signed."""
+    """An update that a trainer has handed to its node, or an aggregate that the node has signed."""
 
     body: Update
     delta: bytes
@@ -143,7 +143,7 @@ if __name__ == "__main__":
     copies.NUM_REMEMBERED = NUM_FINGERPRINTS
     join.LANGUAGE_MODEL = MODEL
     favorite = bytes.fromhex(os.environ[FAVORITE_VARIABLE])
-    sealer_choice.rank_aggregators = lambda sealers, _: sorted(sealers, key=lambda key: (key != favorite, key))
+    choice.rank_aggregators = lambda aggregators, _: sorted(aggregators, key=lambda key: (key != favorite, key))
     log_own_aggregates()
     instrument(cheap=True)
     training_side.make_worker = make_worker

@@ -43,7 +43,7 @@ REPEATED = {
 
 SEALERS = ("admin", "sealer", "witness")
 GUESTS = {"loyal": "witness", "unlucky": "sealer", "eve": "witness"}
-"""Each guest, and the sealer that it asks first."""
+"""Each guest, and the aggregator that it asks first."""
 
 MORTALS = ("admin", "sealer", "remote")
 TARGETS = {

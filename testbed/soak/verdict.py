@@ -28,7 +28,7 @@ MAX_OVER_BUDGET_BYTES = 1_000_000
 
 @dataclass(frozen=True, kw_only=True)
 class Sample:
-    """What the witness holds at one moment. `is_active` says whether it aggregates, and has signed the current manifest."""
+    """What the witness holds at one moment. `is_active` says whether it uses guests' work and has sealed last."""
 
     time_s: float
     num_updates: int
@@ -44,7 +44,7 @@ class Observations:
     """The state at the end of a soak.
 
     Attributes:
-        attempted: The updates that members' trainers have handed to their nodes, and the sealers' aggregates.
+        attempted: The updates that members' trainers have handed to their nodes, and all aggregates.
         acknowledged: Those for which the node has answered that they count.
         forbidden: Those that a ban or a rollback must have removed.
         submitted: The guests' updates, without those that a ban or a rollback has ruled out.
@@ -107,14 +107,14 @@ def judge(seen: Observations) -> list[Figure]:
 def judge_credit(submitted: Sequence[Update], aggregates: Sequence[Update]) -> list[Figure]:
     """Compare the guests' journals with the entries of the aggregates.
 
-    A guest that misses a receipt offers its update to the next sealer. The update then counts at both if their
-    aggregates cross, as docs/design/aggregation.md says. It must never count at a sealer that has the other aggregate.
+    A guest that misses a receipt offers its update to the next aggregator. The update then counts at both if their
+    aggregates cross, as docs/design/aggregation.md says. It must never count at one that has the other's aggregate.
     """
     made = {(update.signer, update.seq) for update in submitted}
     credited = defaultdict(list)
-    for aggregate in aggregates:
-        for entry in aggregate.aggregate:
-            credited[entry.key, entry.seq] += [aggregate] * entry.num_updates
+    for update in aggregates:
+        for entry in update.aggregate:
+            credited[entry.key, entry.seq] += [update] * entry.num_updates
     used = {update for update, holders in credited.items() if holders}
     pairs = [pair for holders in credited.values() for pair in combinations(holders, 2)]
     num_twice = sum(_knows(one, other) or _knows(other, one) for one, other in pairs)
@@ -125,9 +125,15 @@ def judge_credit(submitted: Sequence[Update], aggregates: Sequence[Update]) -> l
         ),
         Figure("guests.wrongly_credited", len(used - made), "updates", 0, "banned, rolled back or unknown"),
         Figure(
-            "guests.credited_twice", num_twice, "updates", 0, "by one sealer, or by one that had the other's aggregate"
+            "guests.credited_twice",
+            num_twice,
+            "updates",
+            0,
+            "by one aggregator, or by one that had the other's aggregate",
         ),
-        Figure("guests.crossed", len(pairs) - num_twice, "updates", None, "credited by two sealers without contact"),
+        Figure(
+            "guests.crossed", len(pairs) - num_twice, "updates", None, "credited by two aggregators without contact"
+        ),
     ]
 
 

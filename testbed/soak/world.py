@@ -114,8 +114,8 @@ class World:
         self.workers["mallory"] = self.join("mallory", ticket=self.command(admin, lambda run: run.invite("mallory")))
         self.wait_until_up(*self.workers.values())
         self.workers["remote"] = self.join_by_bucket("remote")
-        self.name_sealer(self.workers["witness"])
-        self.name_sealer(self.workers["sealer"])
+        self.name_aggregator(self.workers["witness"])
+        self.name_aggregator(self.workers["sealer"])
         for name in GUESTS:
             self.workers[name] = self.join(name, ticket=admin.wait_for_ticket())
         self.wait_until_up(*self.workers.values())
@@ -184,8 +184,8 @@ class World:
         self.wait(f"{node.name} answers a command", future.done)
         return future.result()
 
-    def name_sealer(self, node: SoakNode) -> None:
-        self.command(self.workers["admin"], lambda run: run.add_sealer(node.key))
+    def name_aggregator(self, node: SoakNode) -> None:
+        self.command(self.workers["admin"], lambda run: run.add_aggregator(node.key))
 
     def activate(self, role: str) -> None:
         """If this role is a sealer, have it seal now. It then has the first turn."""

@@ -1,4 +1,4 @@
-"""Start the sealers and guests of a public run as real processes.
+"""Start the aggregators and guests of a public run as real processes.
 
 The run and the nodes have their default options, apart from those that let all processes share one machine.
 """
@@ -33,7 +33,7 @@ def run_command(subcommand: str, path: Path, *arguments: object) -> str:
     return subprocess.check_output([*map(str, command)], text=True)
 
 
-def make_sealer(path: Path, *options: str) -> NodeProcess:
+def make_aggregator(path: Path, *options: str) -> NodeProcess:
     return NodeProcess(RunFolder(path), [*LOCAL, "--no-train", *options], (*get_python(path), "-m", "spikemesh"))
 
 
@@ -62,29 +62,29 @@ def wait_until(swarm: LocalSwarm, nodes: list[NodeProcess], condition: Callable[
         time.sleep(POLL_S)
 
 
-def start_together(swarm: LocalSwarm, sealers: list[NodeProcess], guests: list[NodeProcess]) -> None:
-    """Start all nodes, and let the paused guests train once they know all sealers. The first sealer has the run."""
-    founder, *others = sealers
+def start_together(swarm: LocalSwarm, aggregators: list[NodeProcess], guests: list[NodeProcess]) -> None:
+    """Start all nodes, and let the paused guests train once they know all aggregators. The first is the founder."""
+    founder, *others = aggregators
     founder.start(str(founder.folder.path))
     public_ticket = founder.wait_for_ticket()
-    for sealer in others:
-        invite = run_command("admin invite", founder.folder.path, sealer.folder.path.name)
-        sealer.start(invite.strip())
+    for aggregator in others:
+        invite = run_command("admin invite", founder.folder.path, aggregator.folder.path.name)
+        aggregator.start(invite.strip())
     for guest in guests:
         guest.start(public_ticket)
-    wait_until(swarm, sealers, lambda _: True)
-    for sealer in others:
-        run_command("admin sealer", founder.folder.path, read_statistics(sealer).id, "--yes")
+    wait_until(swarm, aggregators, lambda _: True)
+    for aggregator in others:
+        run_command("admin aggregator", founder.folder.path, read_statistics(aggregator).id, "--yes")
 
     def are_ready(stats: list[NodeStatistics]) -> bool:
-        return all(len(node.sealers) == len(sealers) and node.worker is not None for node in stats)
+        return all(len(node.sealers) == len(aggregators) and node.worker is not None for node in stats)
 
     wait_until(swarm, guests, are_ready)
     for guest in guests:
         write_pause(guest.folder.path, None)
 
 
-def find_preferred_sealer(guest: NodeProcess, sealers: list[NodeProcess]) -> NodeProcess:
-    by_key = {bytes.fromhex(read_statistics(sealer).id): sealer for sealer in sealers}
+def find_preferred_aggregator(guest: NodeProcess, aggregators: list[NodeProcess]) -> NodeProcess:
+    by_key = {bytes.fromhex(read_statistics(aggregator).id): aggregator for aggregator in aggregators}
     ranked = rank_aggregators(by_key, bytes.fromhex(read_statistics(guest).id))
     return by_key[ranked[0]]

@@ -62,7 +62,7 @@ def test_stop_ends_a_response_that_trickles(
     assert calls == [False]
 
 
-def test_sealer_starts_and_waits_while_its_host_serves_other_files(server: DatasetServer, tmp_path: Path) -> None:
+def test_aggregator_starts_and_waits_while_its_host_serves_other_files(server: DatasetServer, tmp_path: Path) -> None:
     run = create(tmp_path / "node", f"hf:{REPO}", public=True)
     originals = server.files
     server.files = dict.fromkeys(originals, b"another file")

@@ -1,4 +1,4 @@
-"""A sealer's gradient and losses are right, come from text that guests cannot know, and disturb nothing else."""
+"""An aggregator's gradient and losses are right, come from text that guests cannot know, and disturb nothing else."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def test_only_a_public_run_can_set_the_length_of_rounds(tmp_path: Path) -> None:
         spikemesh.create(tmp_path / "private", init_from=tmp_path / "public", public=False, **options)
 
 
-def test_only_a_sealer_needs_text_and_torch_at_its_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_an_aggregator_needs_text_and_torch_at_its_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = write_rows(tmp_path / "data.jsonl", range(200))
     genesis = create_public_run(tmp_path / "run", data)
     with pytest.raises(DataError, match="--eval-data"):

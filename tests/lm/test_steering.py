@@ -126,7 +126,7 @@ def test_new_dataset_ends_the_wait_for_a_dead_one(server: DatasetServer, tmp_pat
         wait_for_budget(founder)
 
 
-def test_sealer_screens_with_the_new_rate_and_dataset(server: DatasetServer, tmp_path: Path) -> None:
+def test_aggregator_screens_with_the_new_rate_and_dataset(server: DatasetServer, tmp_path: Path) -> None:
     created = create(tmp_path / "founder", f"hf:{REPO}", public=True)
     set_options(created.path, LOOPBACK | ALLOWED)
     merged = read_merged_weights(created.path)
@@ -184,7 +184,7 @@ def test_higher_costs_wait_for_consent(server: DatasetServer, tmp_path: Path, ru
             assert "daily download" in run("resume", guest.path, "--accept-costs")[1]
             wait_for_budget(founder, guest)
 
-            founder.add_sealer(guest.statistics().id)
+            founder.add_aggregator(guest.statistics().id)
             wait_for_hold(guest, is_held=True)
-            founder.remove_sealer(guest.statistics().id)
+            founder.remove_aggregator(guest.statistics().id)
             wait_for_hold(guest, is_held=False)

@@ -118,7 +118,7 @@ def test_token_is_used_only_for_the_dataset_that_the_worker_names(server: Datase
 
 
 def test_nodes_start_serve_and_stop_during_an_outage(server: DatasetServer, tmp_path: Path) -> None:
-    """The run is public, so its sealer also wants text on which to test guests."""
+    """The run is public, so its aggregator also wants text on which to test guests."""
     server.files = {"a.jsonl": to_json_lines(ROWS) + b"a line that was cut"}
     run = create(tmp_path / "founder", f"hf:{REPO}", public=True)
     server.fail = lambda _: 502

@@ -250,17 +250,17 @@ def test_attached_run_continues_with_its_buffers_and_its_options(tmp_path: Path,
     np.testing.assert_equal(new_state, old_state)
 
 
-def test_member_without_training_aggregates_guests_updates_once_it_is_a_sealer(text: Path, tmp_path: Path) -> None:
+def test_member_without_training_combines_guests_updates_once_it_is_an_aggregator(text: Path, tmp_path: Path) -> None:
     admin = create_tiny_run(tmp_path / "founder", text, rounds=1, public=True)
     events: list[Any] = []
     with spikemesh.join(admin, train=False):
         ticket = admin.invite("ada")
         options = {"eval-data": str(text)}
-        sealer = spikemesh.join(
-            ticket, tmp_path / "sealer", train=False, on_event=events.append, options=options, **LOOPBACK
+        aggregator = spikemesh.join(
+            ticket, tmp_path / "aggregator", train=False, on_event=events.append, options=options, **LOOPBACK
         )
-        admin.add_sealer(RunFolder(sealer.path).read_node_id().hex())
+        admin.add_aggregator(RunFolder(aggregator.path).read_node_id().hex())
         wait_until(lambda: any(event.code == Code.SEALER_ROLE_GAINED for event in events), lambda: events)
-    with sealer:
-        train(sealer.get_ticket(invite=False), tmp_path / "guest", data=text)
-    assert {len(entry.guests) for entry in sealer.log()} == {1}
+    with aggregator:
+        train(aggregator.get_ticket(invite=False), tmp_path / "guest", data=text)
+    assert {len(entry.guests) for entry in aggregator.log()} == {1}

@@ -95,7 +95,7 @@ async def test_newcomer_waits_all_night_and_restarts_without_arguments(founder: 
     await asyncio.sleep(NIGHT_S)
     assert 0.9 <= guest.count(Code.WAITING_FOR_RUN) * REMINDER_PERIOD_S / NIGHT_S <= 1
     assert page.call_count <= NIGHT_S / PAGE_PERIOD_S
-    with pytest.raises(TicketError, match="waiting for a sealer"):
+    with pytest.raises(TicketError, match="waiting for an aggregator"):
         RunFolder.open_existing(find_default_folder())
     await guest.stop()
 
@@ -144,7 +144,7 @@ async def test_newcomer_to_a_full_run_says_so_and_downloads_nothing(
     answer.reset_mock()
     await asyncio.sleep(10)
     assert Code.PEER_CONNECTED in {event.code for event in events} and not task.done()
-    assert answer.call_count > 1, "it keeps its place until its trainer starts"
+    assert answer.call_count > 1, "it keeps its slot until its trainer starts"
 
 
 async def test_newcomer_joins_through_another_sealer(founder: RunFolder, page: mock.Mock, tmp_path: Path) -> None:

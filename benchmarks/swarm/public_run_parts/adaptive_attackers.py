@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from benchmarks.swarm.public_run_parts.attackers import Attack
-from benchmarks.swarm.support.emulation import Sealer, Swarm
+from benchmarks.swarm.support.emulation import Aggregator, Swarm
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.public.screening.scores import average_gradients
 from spikemesh.swarm.codec import Selection, SignDelta
@@ -41,15 +41,15 @@ class Dilution(Attack):
         self._average: Vector | None = None
         self._scores = [FIRST_PUBLIC_SCORE] * num_keys
 
-    def prepare(self, sealer: Sealer) -> None:
-        self.theta = sealer.theta
+    def prepare(self, aggregator: Aggregator) -> None:
+        self.theta = aggregator.theta
         newest = self.model.compute_gradient(self.theta)
         self._average = average_gradients(self._average, newest, self.model.lr_multipliers, None)
         self._gradient = self._average[:]
 
     def forge(self, index: int) -> Floats:
         attacker = self.attackers[index]
-        entry = attacker.sealer.screening.guests[attacker.key]  # Aggregates publish it.
+        entry = attacker.aggregator.screening.guests[attacker.key]  # Each aggregate lists it.
         self._scores[index] += min(TARGET_REPUTATION - entry.reputation, 3.0)
         values = scale_like(self.draw_signs(), 2 * self.trained[index])
         _raise_score(values, self._gradient, self._scores[index])
@@ -59,23 +59,24 @@ class Dilution(Attack):
 class SteadyDrift(Dilution):
     """Send the same noise in every round, with just enough of a gradient's signs for a good score in each tensor.
 
-    Fresh noise adds up with the square root of the rounds, but repeated noise adds up linearly. The keys of one sealer
-    have independent directions, so they are no lookalikes. All sealers get the same ones, because they do not compare.
+    Fresh noise adds up with the square root of the rounds, but repeated noise adds up linearly. The keys of one
+    aggregator have independent directions, so they are no lookalikes. All aggregators get the same ones, because they
+    do not compare.
     """
 
     def __init__(self, task: Task, swarm: Swarm, num_keys: int) -> None:
         super().__init__(task, swarm, num_keys)
-        self._directions = [self.draw_signs() for _ in range(0, num_keys, len(swarm.sealers))]
+        self._directions = [self.draw_signs() for _ in range(0, num_keys, len(swarm.aggregators))]
         self._scores = [2 * FIRST_PUBLIC_SCORE] * num_keys
         self._tensor_starts = np.cumsum([spec.num_coordinates for spec in task.family.tensors[:-1]])
 
     def forge(self, index: int) -> Floats:
         attacker = self.attackers[index]
-        entry = attacker.sealer.screening.guests[attacker.key]  # Aggregates publish it.
+        entry = attacker.aggregator.screening.guests[attacker.key]  # Each aggregate lists it.
         self._scores[index] += TARGET_REPUTATION - entry.reputation
         size = len(self.theta)
         is_group_sent = self.rng.random(Selection().count_groups(size)) < SENT_FRACTION
-        changes = self._directions[index // len(self.swarm.sealers)] * np.repeat(is_group_sent, GROUP_SIZE)[:size]
+        changes = self._directions[index // len(self.swarm.aggregators)] * np.repeat(is_group_sent, GROUP_SIZE)[:size]
 
         views = [np.split(vector, self._tensor_starts) for vector in (changes, self._gradient)]
         for spec, values, gradient in zip(self.task.family.tensors, *views, strict=True):

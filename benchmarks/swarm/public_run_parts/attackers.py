@@ -1,7 +1,7 @@
 """The attackers of the benchmark `public_run`.
 
 All of them first train honestly, until their keys are established. From then on, they also claim ten times the tokens
-of an honest guest. They see every honest update and the sealer's weights at once, which real attackers cannot.
+of an honest guest. They see every honest update and the aggregator's weights at once, which real attackers cannot.
 
 Shape letters: A is the number of trainable parameters. All changes are divided by their learning-rate multipliers.
 """
@@ -12,7 +12,7 @@ from collections import defaultdict, deque
 
 import numpy as np
 
-from benchmarks.swarm.support.emulation import Sealer, Swarm, Volunteer, make_key
+from benchmarks.swarm.support.emulation import Aggregator, Swarm, Volunteer, make_key
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.lm.data.documents import ConcatenatedText
@@ -46,10 +46,10 @@ class Attack:
         self._num_honest = len(swarm.volunteers)
         self.attackers = [self._make_attacker(index) for index in range(num_keys)]
         swarm.volunteers = [*swarm.volunteers, *self.attackers]
-        for sealer in swarm.sealers:
-            sealer.before_closing = self._attack
+        for aggregator in swarm.aggregators:
+            aggregator.before_closing = self._attack
 
-    def prepare(self, sealer: Sealer) -> None:
+    def prepare(self, aggregator: Aggregator) -> None:
         """Do the work that all attackers of one cohort share."""
 
     def forge(self, index: int) -> Floats:
@@ -69,32 +69,32 @@ class Attack:
         return Volunteer(
             key=make_key(number),
             worker=self.task.make_worker(self.task.corpus.train_text, number),
-            sealer=self.swarm.sealers[number % len(self.swarm.sealers)],
+            aggregator=self.swarm.aggregators[number % len(self.swarm.aggregators)],
             on_update=self._on_update,
         )
 
     def _on_update(self, attacker: Volunteer, result: RoundResult) -> None:
         index = self.attackers.index(attacker)
         self.trained[index] = read_signs(result.delta, num_coordinates=len(self.swarm.theta))[:]
-        attacker.sealer.submit(attacker.key, result.delta, result.num_tokens, attacker.delay)
+        attacker.aggregator.submit(attacker.key, result.delta, result.num_tokens, attacker.delay)
 
-    def _attack(self, sealer: Sealer) -> None:
-        for key, submitted in sealer.cohort.items():
+    def _attack(self, aggregator: Aggregator) -> None:
+        for key, submitted in aggregator.cohort.items():
             if int.from_bytes(key) < self._num_honest:
                 self.sent[int.from_bytes(key)].append(submitted.delta[:])
-        if sealer.time <= (HONEST_ROUNDS + 1) * sealer.round_steps:  # Its time is the end of the next round.
+        if aggregator.time <= (HONEST_ROUNDS + 1) * aggregator.round_steps:  # Its time is the end of the next round.
             return
-        self.prepare(sealer)
+        self.prepare(aggregator)
         for index, attacker in enumerate(self.attackers):
-            if attacker.sealer is not sealer:
+            if attacker.aggregator is not aggregator:
                 continue
             if not self.keeps_training:
                 attacker.stop_time = 0.0
-            if sealer.cohort.pop(attacker.key, None):  # The forged update replaces the trained one.
-                sealer.seqs[attacker.key] -= 1
+            if aggregator.cohort.pop(attacker.key, None):  # The forged update replaces the trained one.
+                aggregator.seqs[attacker.key] -= 1
             values = self.forge(index)
             delta = encode_signs([SignDelta.from_values(values, Selection())], len(values))
-            sealer.submit(attacker.key, delta, CLAIM_RATIO * self.task.train_config.round_tokens)
+            aggregator.submit(attacker.key, delta, CLAIM_RATIO * self.task.train_config.round_tokens)
 
 
 class Noise(Attack):
@@ -140,7 +140,7 @@ class Junk(Attack):
 
 
 class Replays(Attack):
-    """Send an honest update of two rounds ago, to another sealer if there is one."""
+    """Send an honest update of two rounds ago, to another aggregator if there is one."""
 
     def forge(self, index: int) -> Floats:
         return self.get_honest(index, age=2)

@@ -45,8 +45,8 @@ def train_under_attack(run: SwarmRun, books: Path, attack: type[Attack], num_key
     task, private_text = run.setup.make_task(run.preset, books)
     swarm = make_swarm(run, task, private_text)
     honest_keys = {guest.key for guest in swarm.volunteers}
-    for sealer in swarm.sealers:
-        sealer.paid_keys = honest_keys
+    for aggregator in swarm.aggregators:
+        aggregator.paid_keys = honest_keys
     attack(task, swarm, num_keys)
     swarm.run(task.train_config)
 

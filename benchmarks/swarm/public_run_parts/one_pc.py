@@ -1,6 +1,6 @@
-"""Simulate a public run of `1b` whose only sealer is a home PC, with rounds of five minutes.
+"""Simulate a public run of `1b` whose only aggregator is a home PC, with rounds of five minutes.
 
-The sealer has 100 Mbit/s down and 20 up, and also trains as a member. The guests' links are those of `GUEST_LINKS`.
+The aggregator has 100 Mbit/s down and 20 up, and also trains as a member. The guests' links are those of `GUEST_LINKS`.
 
 The real nodes run on a toy model, which `testbed.simulator.public_swarm` scales. To keep the simulation short, they
 compare their records 20 times less often than by default. That delays the aggregates, and the traffic of all gossip is
@@ -82,8 +82,8 @@ def read_traffic(swarm: PublicSwarm, nodes: Sequence[Node]) -> list[Traffic]:
 
 def plan_one_pc(num_guests: int) -> AggregatorPlan:
     plan = plan_run(PRESET, Scenario(num_workers=num_guests, mbit=10, keep_gb=4, is_public=True))
-    assert plan.sealers is not None
-    return plan.sealers
+    assert plan.aggregator is not None
+    return plan.aggregator
 
 
 def make_member_delta(swarm: PublicSwarm, seq: int) -> bytes:
@@ -101,18 +101,18 @@ def make_member_delta(swarm: PublicSwarm, seq: int) -> bytes:
 
 
 async def train_as_member(swarm: PublicSwarm) -> None:
-    sealer = swarm.sealers[0]
-    ledger = sealer.ledger
+    organizer = swarm.sealers[0]
+    ledger = organizer.ledger
     while True:
         await asyncio.sleep(MEMBER_ROUND_S)
         records = ledger.records
-        seq = records.find_max_seq(sealer.id) + 1
+        seq = records.find_max_seq(organizer.id) + 1
         delta = make_member_delta(swarm, seq)
-        seen = records.make_version_vector(sealer.id)
+        seen = records.make_version_vector(organizer.id)
         record, _ = make_update(
             0, seq, delta=delta, invite=None, run_id=ledger.run_id, clock=records.next_clock, version_vector=seen
         )
-        assert await sealer.publish(record, delta)
+        assert await organizer.publish(record, delta)
 
 
 def count_used(swarm: PublicSwarm) -> int:
@@ -164,8 +164,8 @@ async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24
         pairs = list(zip(before, read_traffic(swarm, swarm.sealers + guests), strict=True))
         downloads = [(end.download - start.download) * to_daily_gb for start, end in pairs]
         uploads = [(end.upload - start.upload) * to_daily_gb for start, end in pairs]
-        for direction, (sealer_gb, *guests_gb) in (("download", downloads), ("upload", uploads)):
-            report.record(f"steady.sealer_{direction}", sealer_gb, GB_PER_DAY, note="with headers and gossip")
+        for direction, (aggregator_gb, *guests_gb) in (("download", downloads), ("upload", uploads)):
+            report.record(f"steady.aggregator_{direction}", aggregator_gb, GB_PER_DAY, note="with headers and gossip")
             report.record(f"steady.median_{direction}", statistics.median(guests_gb), GB_PER_DAY, note="of a guest")
             report.record(f"steady.largest_{direction}", max(guests_gb), GB_PER_DAY, note="of a guest")
 
@@ -179,8 +179,8 @@ async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24
     plan = plan_one_pc(num_guests)
     report.record("plan.slots", plan.num_slots_with_member, "guests", note="while a member trains")
     note = "without gossip and the updates of members"
-    report.record("plan.sealer_download", DAY_S * plan.download_bytes_per_s / 1e9, GB_PER_DAY, note=note)
-    report.record("plan.sealer_upload", DAY_S * plan.upload_bytes_per_s / 1e9, GB_PER_DAY, note=note)
+    report.record("plan.aggregator_download", DAY_S * plan.download_bytes_per_s / 1e9, GB_PER_DAY, note=note)
+    report.record("plan.aggregator_upload", DAY_S * plan.upload_bytes_per_s / 1e9, GB_PER_DAY, note=note)
     report.record("plan.relay", DAY_S * plan.relay_bytes_per_s / 1e9, GB_PER_DAY, note=note)
 
 
@@ -195,16 +195,16 @@ async def ask_for_slot(swarm: PublicSwarm) -> None:
 async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8) -> None:
     """All guests arrive at once with nothing. When those with a slot have settled in, a flood of keys follows."""
     async with PublicSwarm(ONE_PC, gossip=GOSSIP) as swarm:
-        sealer = swarm.sealers[0]
-        assert sealer.aggregator is not None
-        slots = sealer.aggregator.queue.slots
+        organizer = swarm.sealers[0]
+        assert organizer.aggregator is not None
+        slots = organizer.aggregator.queue.slots
         swarm.spawn(train_as_member(swarm))
         for _ in range(num_guests):
             swarm.spawn(swarm.follow_link())
         credited = []
         for _ in range(ARRIVAL_ROUNDS):
             await asyncio.sleep(ROUND_S)
-            credited.append(len(sealer.ledger.records.guests))
+            credited.append(len(organizer.ledger.records.guests))
             progress = (
                 f"{len(swarm.guests)} guests have started, {credited[-1]} have credit, {count_used(swarm)} updates"
             )
@@ -222,7 +222,9 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8)
         report.record("crowd.used_overall", compute_used_share(swarm), "share", note=note)
         note = "were told in the last round that the run is full"
         report.record("crowd.waiting", slots.num_waiting, "guests", note=note)
-        others = [transport for key, transport in swarm.network.transports.items() if key not in {sealer.id, *holders}]
+        others = [
+            transport for key, transport in swarm.network.transports.items() if key not in {organizer.id, *holders}
+        ]
         received_bytes = sum(transport.received_bytes.total() for transport in others)
         waiting_mbit = 8 * received_bytes / ((ARRIVAL_ROUNDS + num_rounds) * ROUND_S) / 1e6
         report.record("crowd.waiting_traffic", waiting_mbit, "Mbit/s", note="to all guests without a slot together")
@@ -234,7 +236,7 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8)
         for _ in range(NUM_FLOODING_KEYS):
             swarm.spawn(ask_for_slot(swarm))
         for _ in range(4):
-            swarm.spawn(hold_permit(swarm, sealer.transport.address))
+            swarm.spawn(hold_permit(swarm, organizer.transport.address))
         used_share = await measure_rounds(swarm, len(holders), num_rounds)
         note = f"while {NUM_FLOODING_KEYS} further keys ask for a slot, and four download without pause"
         report.record("flood.used", used_share, "share", note=note)
@@ -242,7 +244,7 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8)
 
 
 async def play_slow_line(report: Report, num_guests: int = 50, num_rounds: int = 24) -> None:
-    """The sealer assumes the default link, but has a twentieth of its upload. It does not train."""
+    """The aggregator assumes the default link, but has a twentieth of its upload. It does not train."""
     async with PublicSwarm(replace(ONE_PC, sealer_link=SLOW_LINK), gossip=GOSSIP) as swarm:
         await swarm.add_guests(num_guests)
         await asyncio.sleep(num_rounds * ROUND_S)

@@ -119,7 +119,7 @@ class Machine:
                 stdin=subprocess.DEVNULL,
                 stdout=stdout or log,
                 stderr=log,
-                process_group=0,  # In a session of its own, a guest's low priority would not yield to the sealers.
+                process_group=0,  # In a session of its own, a guest's low priority would not yield to the aggregators.
             )
 
     def _wait_for_success(self, process: subprocess.Popen[bytes], timeout_s: float) -> str:

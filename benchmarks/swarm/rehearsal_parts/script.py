@@ -32,7 +32,7 @@ RAISE_AT = 0.45
 """The organizer raises the first budget when this share of it is spent, which is before the learning rate decays."""
 PARTITION_ROUNDS = 3
 SLEEP_S = 60.0
-"""This is long enough for all connections to the sleeping sealer to time out."""
+"""This is long enough for all connections to the sleeping aggregator to time out."""
 RATE_FACTOR = 2 / 3
 
 
@@ -80,7 +80,7 @@ class Rehearsal:
         self._take_data_away()
         self._sleep()
         self._change_rate()
-        self._name_sealer()
+        self._name_aggregator()
         self._partition()
         self._finish()
         self._export()
@@ -122,7 +122,7 @@ class Rehearsal:
         )
         self._upload_site()
         world.organizer.start_node("spikemesh join runs/open --link 100/20")
-        world.wait_for(world.organizer, "is a sealer", lambda stats: stats.aggregator)
+        world.wait_for(world.organizer, "is an aggregator", lambda stats: stats.aggregator)
 
     def _install(self) -> None:
         shutil.copytree(self._site, self._host.folder / "site", dirs_exist_ok=True)
@@ -139,15 +139,15 @@ class Rehearsal:
 
     # --- Steering
 
-    def _name_sealer(self) -> None:
+    def _name_aggregator(self) -> None:
         world = self._world
         self._wait_for_share(0.6)
         ticket = world.organizer.run("spikemesh admin invite runs/open alice").strip()
         world.alice.start_node(f"spikemesh join {ticket} --no-train --link 100/20 --allow-private-addresses")
         world.wait_for(world.alice, "has joined", lambda stats: stats.num_peers)
         key = re.search(r"^node +(\w+)", world.alice.run("spikemesh status"), re.MULTILINE)[1]
-        world.organizer.run(f"spikemesh admin sealer runs/open {key}")
-        world.wait_for(world.alice, "is a sealer", lambda stats: stats.aggregator)
+        world.organizer.run(f"spikemesh admin aggregator runs/open {key}")
+        world.wait_for(world.alice, "is an aggregator", lambda stats: stats.aggregator)
         self._upload_site()
 
     def _change_rate(self) -> None:
@@ -179,7 +179,7 @@ class Rehearsal:
             screened = world.organizer.read_statistics().aggregator.screened
             return any(guest.id == key and guest.reason == "low reputation" for guest in screened)
 
-        world.wait("a sealer screens the attacker out", is_screened_out)
+        world.wait("an aggregator screens the attacker out", is_screened_out)
         world.organizer.run("spikemesh admin members runs/open")
         world.organizer.run(f"spikemesh admin ban runs/open {key} --yes")
         world.wait_for(world.attacker, "is banned", lambda stats: stats.role == "banned")
@@ -203,27 +203,29 @@ class Rehearsal:
         world.commuter.start_node("spikemesh join")
 
     def _sleep(self) -> None:
-        """Suspend the only sealer, and wake it with another address."""
+        """Suspend the only aggregator, and wake it with another address."""
         world = self._world
         self._wait_for_share(0.35)
         world.organizer.signal_node(signal.SIGSTOP)
         end_s = time.monotonic() + SLEEP_S
-        world.wait_for(world.steady, "waits for the sealer", partial(_is_paused, Code.PAUSED_FOR_AGGREGATOR))
-        world.wait("the sealer wakes up", lambda: time.monotonic() > end_s)
+        world.wait_for(world.steady, "waits for the aggregator", partial(_is_paused, Code.PAUSED_FOR_AGGREGATOR))
+        world.wait("the aggregator wakes up", lambda: time.monotonic() > end_s)
         world.lab.change_address(world.organizer.host)
         world.organizer.signal_node(signal.SIGCONT)
         self._wait_for_credit("all guests have resumed", [guest for guest in world.guests if guest.is_running], 2)
 
     def _partition(self) -> None:
-        """Split the sealers until the guests on each side have trained for some rounds."""
+        """Split the aggregators until the guests on each side have trained for some rounds."""
         world = self._world
         self._wait_for_share(0.7)
         world.split(world.alice, world.steady, world.slow)
         world.log("the network is split")
         self._wait_for_credit("both sides have trained", [world.commuter, world.steady], PARTITION_ROUNDS)
         world.split()
-        for sealer in world.sealers:
-            world.wait_for(sealer, "has merged the two sides", lambda stats: stats.num_averaged or stats.num_discarded)
+        for aggregator in world.aggregators:
+            world.wait_for(
+                aggregator, "has merged the two sides", lambda stats: stats.num_averaged or stats.num_discarded
+            )
 
     # --- Finishing
 
@@ -264,7 +266,7 @@ class Rehearsal:
         ticket = decode_ticket(page["commands"]["ticket"])
         assert ticket.invite is None, "the page has an invite"
         published = self._page_path.read_text() + repr(ticket)
-        for machine in (*self._world.sealers, *self._world.guests):
+        for machine in (*self._world.aggregators, *self._world.guests):
             assert machine.host.public not in published, f"the page has the address of {machine.name}"
 
 

@@ -29,10 +29,10 @@ AWAKE_POLLS = 2
 
 
 class World:
-    """A network with a relay, a data server, two sealers and seven guests. All nodes but Alice's are behind NATs.
+    """A network with a relay, a data server, two aggregators and seven guests. All nodes but Alice's are behind NATs.
 
-        organizer   The first sealer, which also writes the page.
-        alice       The second sealer, which comes later.
+        organizer   The first aggregator, which also writes the page.
+        alice       The second aggregator, which comes later.
         windows     A guest under Wine, if `has_wine`.
         steady      A guest that trains from start to end.
         slow        A guest that is frozen for two thirds of the time.
@@ -58,25 +58,25 @@ class World:
         stack.callback(self.data_server.stop)
         self.chores: list[Iterator[None]] = []
 
-        def place(name: str, *, nat: bool = True) -> tuple[object, ...]:
+        def add_host(name: str, *, nat: bool = True) -> tuple[object, ...]:
             return self.lab.host(name, nat=nat), cache / "homes" / name, output
 
-        self.organizer = Organizer(*place("organizer"))
-        self.alice = Machine(*place("alice", nat=False))
+        self.organizer = Organizer(*add_host("organizer"))
+        self.alice = Machine(*add_host("alice", nat=False))
         if has_wine:
-            self.windows = WindowsMachine(*place("windows"), install_programs(cache / "windows-programs"))
+            self.windows = WindowsMachine(*add_host("windows"), install_programs(cache / "windows-programs"))
         else:
-            self.windows = Machine(*place("linux"))
-        self.steady = Machine(*place("steady"))
-        self.slow = Machine(*place("slow"))
-        self.attacker = Attacker(*place("attacker"))
-        self.commuter = Machine(*place("commuter"))
-        self.quitter = Machine(*place("quitter"))
-        self.latecomer = Machine(*place("latecomer"))
-        self.sealers = [self.organizer, self.alice]
+            self.windows = Machine(*add_host("linux"))
+        self.steady = Machine(*add_host("steady"))
+        self.slow = Machine(*add_host("slow"))
+        self.attacker = Attacker(*add_host("attacker"))
+        self.commuter = Machine(*add_host("commuter"))
+        self.quitter = Machine(*add_host("quitter"))
+        self.latecomer = Machine(*add_host("latecomer"))
+        self.aggregators = [self.organizer, self.alice]
         self.guests = [self.windows, self.steady, self.slow, self.attacker, self.commuter, self.quitter, self.latecomer]
 
-        for machine in (*self.sealers, *self.guests):
+        for machine in (*self.aggregators, *self.guests):
             machine.variables["SPIKEMESH_PUBLIC_RELAYS"] = self.relay.url
         # A page needs HTTPS unless it is on loopback, so each guest has its own server of the uploaded site.
         self.uploaded_site = output / "site"
@@ -86,7 +86,7 @@ class World:
 
     @property
     def running(self) -> list[Machine]:
-        return [machine for machine in (*self.sealers, *self.guests) if machine.is_running]
+        return [machine for machine in (*self.aggregators, *self.guests) if machine.is_running]
 
     @property
     def num_tokens(self) -> int:
@@ -102,7 +102,7 @@ class World:
 
     def split(self, *side: Machine) -> None:
         """Cut these machines off from the others and from the relay, but not from the data. Reconnect all others."""
-        others = [machine.host for machine in (*self.sealers, *self.guests) if machine not in side]
+        others = [machine.host for machine in (*self.aggregators, *self.guests) if machine not in side]
         pairs = both_ways([machine.host for machine in side], [*others, self.lab.hosts["relay"]])
         self.lab.set_faults(loss=LOSS, delay_s=DELAY_S, cut=pairs)
 

@@ -16,7 +16,7 @@ import torch
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.common.report import Report
 from benchmarks.swarm.speedup_parts.runs import PRIVATE_BYTES, Lab
-from benchmarks.swarm.support.emulation import Swarm, Volunteer, make_key, make_sealers
+from benchmarks.swarm.support.emulation import Swarm, Volunteer, make_aggregators, make_key
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.presets import load_preset
@@ -27,9 +27,9 @@ from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.units import nats_to_bits
 from testbed.volunteers.public_run import (
-    find_preferred_sealer,
+    find_preferred_aggregator,
+    make_aggregator,
     make_paused_guest,
-    make_sealer,
     read_statistics,
     run_command,
     start_together,
@@ -38,7 +38,7 @@ from testbed.volunteers.public_run import (
 
 PRESET = "nano"
 NUM_GUESTS = 6
-NUM_SEALERS = 3
+NUM_AGGREGATORS = 3
 BUDGET_TOKENS = 1_000_000
 MAX_DIFFERENCE_BPB = 0.03
 
@@ -49,14 +49,14 @@ class RealRun(NamedTuple):
     Attributes:
         folder: The folder of one guest.
         delay: The mean delay of the aggregates, in rounds.
-        sealer_indices: Which sealer each guest has used.
+        aggregator_indices: Which aggregator each guest has used.
     """
 
     folder: RunFolder
     num_submitted: int
     num_used: int
     delay: float
-    sealer_indices: list[int]
+    aggregator_indices: list[int]
 
 
 def measure_processes(report: Report, _lab: Lab) -> None:
@@ -82,36 +82,39 @@ def measure_processes(report: Report, _lab: Lab) -> None:
     emulated = nats_to_bits(task.compute_loss(_emulate(run, task, private_text)))
     real = nats_to_bits(task.compute_loss(merged.theta))
 
-    note = f"{NUM_GUESTS} guests of `{PRESET}` and {NUM_SEALERS} sealers, with {round_steps} steps per update"
+    note = f"{NUM_GUESTS} guests of `{PRESET}` and {NUM_AGGREGATORS} aggregators, with {round_steps} steps per update"
     report.record("real.loss", real, "bits per byte", note=note)
     report.record("emulated.loss", emulated, "bits per byte", note="from the same initial weights")
     report.at_most("difference", abs(real - emulated), "bits per byte", target=MAX_DIFFERENCE_BPB, note="")
-    report.record(
-        "real.delay", run.delay, "rounds", note="from the end of a round until the guest has merged its aggregate"
-    )
+    note = "from the end of a round until the guest has merged the aggregate with its update"
+    report.record("real.delay", run.delay, "rounds", note=note)
     note = f"of {run.num_submitted} updates, including those that came after the budget was spent"
     report.record("real.used", 100 * run.num_used / run.num_submitted, "%", note=note)
 
 
 def _emulate(run: RealRun, task: Task, private_text: ConcatenatedText) -> Floats:
-    sealers = make_sealers(task, task.make_screening_model(private_text), NUM_SEALERS)
+    aggregators = make_aggregators(task, task.make_screening_model(private_text), NUM_AGGREGATORS)
     guests = []
     for index, worker in enumerate(task.make_workers(NUM_GUESTS)):
-        guests.append(Volunteer(key=make_key(index), worker=worker, sealer=sealers[run.sealer_indices[index]]))
-    swarm = Swarm(task.theta0, guests, sealers, latency=run.delay * task.train_config.inner_steps)
+        guests.append(
+            Volunteer(key=make_key(index), worker=worker, aggregator=aggregators[run.aggregator_indices[index]])
+        )
+    swarm = Swarm(task.theta0, guests, aggregators, latency=run.delay * task.train_config.inner_steps)
     swarm.run(task.train_config)
     return swarm.theta
 
 
 def _train_processes(root: Path, data: Path) -> RealRun:
     """Spend the budget with guests that start together."""
-    sealers = [make_sealer(root / f"sealer{index}", "--data", str(data)) for index in range(NUM_SEALERS)]
+    aggregators = [
+        make_aggregator(root / f"aggregator{index}", "--data", str(data)) for index in range(NUM_AGGREGATORS)
+    ]
     guests = [_make_timed_guest(root / f"guest{index}", data) for index in range(NUM_GUESTS)]
-    path = sealers[0].folder.path
+    path = aggregators[0].folder.path
     run_command("init", path, "--preset", PRESET, "--public", "--tokens", BUDGET_TOKENS, "--data", data)
 
-    with LocalSwarm([*guests, *reversed(sealers)]) as swarm:
-        start_together(swarm, sealers, guests)
+    with LocalSwarm([*guests, *reversed(aggregators)]) as swarm:
+        start_together(swarm, aggregators, guests)
         wait_until(swarm, guests, lambda stats: have_converged([*stats]))
         totals = [read_statistics(guest).guest for guest in guests]
         return RealRun(
@@ -120,7 +123,7 @@ def _train_processes(root: Path, data: Path) -> RealRun:
             num_used=sum(total.num_credited_updates for total in totals),
             # No update is on its way during the first round.
             delay=statistics.mean(delay for guest in guests for delay in _read_delays(guest)[1:]),
-            sealer_indices=[sealers.index(find_preferred_sealer(guest, sealers)) for guest in guests],
+            aggregator_indices=[aggregators.index(find_preferred_aggregator(guest, aggregators)) for guest in guests],
         )
 
 

@@ -24,7 +24,7 @@ from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.utils.units import nats_to_bits
 
 PRIVATE_BYTES = 1 << 20
-"""The sealers screen on the end of the training text, which no worker then trains on."""
+"""The aggregators screen on the end of the training text, which no worker then trains on."""
 
 Overrides = Mapping[str, float | str]
 Result = Mapping[str, Any]
@@ -64,7 +64,7 @@ class Setup:
         return InMemoryDataset(corpus.read("train"), corpus.read("test"))
 
     def make_task(self, preset: Preset, folder: Path | None) -> tuple[Task, ConcatenatedText]:
-        """Return the task, and the sealers' private text."""
+        """Return the task, and the aggregators' private text."""
         whole = self.read_text(folder)
         text = bytes(whole.train_text)
         corpus = InMemoryDataset([text[:-PRIVATE_BYTES]], whole.held_out)
@@ -81,7 +81,7 @@ class SwarmRun:
     """A swarm that spends a budget of `setup.rounds` for each of its workers.
 
     Attributes:
-        sealers: The number of sealers. If it is 0, the workers are members.
+        aggregators: The number of aggregators. If it is 0, the workers are members.
         delay: The time from the end of a round until all nodes have merged its update or aggregate, in rounds.
         overrides: Further differences from the preset.
         label: Tells runs apart that have the same number and kind of workers.
@@ -89,14 +89,14 @@ class SwarmRun:
 
     setup: Setup
     workers: int
-    sealers: int = 3
+    aggregators: int = 3
     delay: float = 0.25
     overrides: Overrides = field(default_factory=dict)
     label: str = ""
 
     @property
     def name(self) -> str:
-        kind = "guests" if self.sealers else "members"
+        kind = "guests" if self.aggregators else "members"
         return f"{kind}{self.workers}" + (f"_{self.label}" if self.label else "")
 
     @property
@@ -160,16 +160,16 @@ class Lab:
 
 def make_swarm(run: SwarmRun, task: Task, private_text: ConcatenatedText) -> Swarm:
     inner_steps = task.train_config.inner_steps
-    sealers = emulation.make_sealers(task, task.make_screening_model(private_text), run.sealers)
+    aggregators = emulation.make_aggregators(task, task.make_screening_model(private_text), run.aggregators)
     workers = task.make_workers(run.workers)
-    if sealers:
+    if aggregators:
         volunteers = [
-            Volunteer(key=emulation.make_key(index), worker=worker, sealer=sealers[index % len(sealers)])
+            Volunteer(key=emulation.make_key(index), worker=worker, aggregator=aggregators[index % len(aggregators)])
             for index, worker in enumerate(workers)
         ]
     else:
         volunteers = emulation.make_members(workers, inner_steps)
-    return Swarm(task.theta0, volunteers, sealers, latency=run.delay * inner_steps)
+    return Swarm(task.theta0, volunteers, aggregators, latency=run.delay * inner_steps)
 
 
 def describe_swarm(task: Task, swarm: Swarm) -> dict[str, Any]:

@@ -31,7 +31,9 @@ TRANSFORMER_GUESTS = SwarmRun(setup=TRANSFORMER, workers=32, overrides={"train.l
 
 MUON = {"train.optimizer": "muon"}
 
-SHORT_MEMBERS = SwarmRun(setup=SHORT, workers=16, sealers=0, delay=0.1, overrides=MUON | {"train.learning_rate": 0.03})
+SHORT_MEMBERS = SwarmRun(
+    setup=SHORT, workers=16, aggregators=0, delay=0.1, overrides=MUON | {"train.learning_rate": 0.03}
+)
 """Members send the largest quarter of their changes. An update reaches the others in about one step.
 
 The learning rate is 5/3 of the preset's, which was the best of three ratios on WikiText-2. Guests use the preset's.

@@ -71,7 +71,7 @@ class Published(NamedTuple):
 
 @dataclass(kw_only=True, eq=False)
 class _Node:
-    """What a volunteer or a sealer knows about the run.
+    """What a volunteer or an aggregator knows about the run.
 
     Attributes:
         inbox: The updates that are on their way to this node, with their times of arrival.
@@ -104,8 +104,8 @@ class Outcome(NamedTuple):
 
 
 @dataclass(kw_only=True, eq=False)
-class Sealer(_Node):
-    """Aggregates the updates of its guests once per round.
+class Aggregator(_Node):
+    """Combines the updates of its guests once per round.
 
     Attributes:
         theta: Its merged weights [A].
@@ -113,7 +113,7 @@ class Sealer(_Node):
         time: When its guests' current round ends.
         before_closing: If given, is called before each cohort closes, and may add to it.
         paid_keys: If given, the budget counts all work of these keys, used or not, and no other work.
-        seqs: The number of updates of each key. The sealers of a swarm share it.
+        seqs: The number of updates of each key. The aggregators of a swarm share it.
     """
 
     screening: Screening
@@ -122,7 +122,7 @@ class Sealer(_Node):
     time: float
     cohort: dict[bytes, Submitted] = field(default_factory=dict)
     outcomes: list[Outcome] = field(default_factory=list)
-    before_closing: Callable[[Sealer], None] | None = None
+    before_closing: Callable[[Aggregator], None] | None = None
     paid_keys: Set[bytes] | None = None
     seqs: Counter[bytes] = field(default_factory=Counter)
     _unpaid_tokens: int = 0
@@ -133,7 +133,7 @@ class Sealer(_Node):
         update = _make_update(key, self.seqs[key], weight=WEIGHT_ONE, num_tokens=num_tokens, delay=delay)
         self.cohort[key] = Submitted(update, read_signs(delta, num_coordinates=len(self.theta)), num_tokens)
 
-    def end_round(self, num_sealers: int, budget_tokens: int) -> Published | None:
+    def end_round(self, num_aggregators: int, budget_tokens: int) -> Published | None:
         """Close the cohort, and return its aggregate if it has one."""
         time = self.time
         self.time += self.round_steps
@@ -154,7 +154,7 @@ class Sealer(_Node):
         closed = self.screening.close_cohort(
             cohort,
             self.theta,
-            num_sealers=num_sealers,
+            num_sealers=num_aggregators,
             now_s=ROUND_S * time / self.round_steps,
             progress=self.num_tokens / budget_tokens,
             max_tokens=max_tokens,
@@ -184,13 +184,13 @@ class Sealer(_Node):
 
 @dataclass(kw_only=True, eq=False)
 class Volunteer(_Node):
-    """A member, or a guest if it has a sealer.
+    """A member, or a guest if it has an aggregator.
 
     Attributes:
         step_duration: The time that one step takes.
         time: When the next step starts.
         stop_time: When it leaves the run, with its unfinished round.
-        on_update: If given, receives each update of a guest instead of its sealer.
+        on_update: If given, receives each update of a guest instead of its aggregator.
         delay: What a guest has measured during its last round.
     """
 
@@ -198,7 +198,7 @@ class Volunteer(_Node):
     step_duration: float = 1.0
     time: float = 0.0
     stop_time: float = math.inf
-    sealer: Sealer | None = None
+    aggregator: Aggregator | None = None
     on_update: Callable[[Volunteer, RoundResult], None] | None = None
     delay: float = 0.0
     _delay_meter: DelayMeter = field(default_factory=DelayMeter)
@@ -230,14 +230,16 @@ class Volunteer(_Node):
 
     @property
     def is_round_over(self) -> bool:
-        """A guest's round is over if a further step would end after its sealer's round."""
-        if self.sealer is None:
+        """A guest's round is over if a further step would end after its aggregator's round."""
+        if self.aggregator is None:
             return self.worker.learner.is_round_over
-        return self.key not in self.sealer.cohort and self.time + self.step_duration > self.sealer.time + EPSILON
+        return (
+            self.key not in self.aggregator.cohort and self.time + self.step_duration > self.aggregator.time + EPSILON
+        )
 
     def end_round(self, num_peers: int) -> tuple[RoundResult, int]:
         """Return the round's update, and this volunteer's estimate of the number of workers."""
-        is_guest = self.sealer is not None
+        is_guest = self.aggregator is not None
         participation = estimate_participation(
             self._round_starts, self._activity, self.key, num_training_peers=0 if is_guest else num_peers
         )
@@ -248,20 +250,20 @@ class Volunteer(_Node):
         ended = learner.end_round(participation, max_guest_bytes=math.inf if is_guest else None)
         return learner.compute_update(ended), participation.num_workers
 
-    def react(self, outcome: Outcome, sealers: Sequence[Sealer]) -> None:
-        """Change sealers or pause, as a real guest does whose updates are not used."""
-        sealer = self.sealer
-        assert sealer is not None
-        by_key = {each.key: each for each in sealers}
+    def react(self, outcome: Outcome, aggregators: Sequence[Aggregator]) -> None:
+        """Change aggregators or pause, as a real guest does whose updates are not used."""
+        aggregator = self.aggregator
+        assert aggregator is not None
+        by_key = {each.key: each for each in aggregators}
         if self._choice is None:
             self._choice = AggregatorChoice(self.key)
-            for key in sorted(by_key.keys() - {sealer.key}):  # The benchmark has chosen the first sealer.
+            for key in sorted(by_key.keys() - {aggregator.key}):  # The benchmark has chosen the first aggregator.
                 self._choice.leave(key)
         rejection = outcome.fate if isinstance(outcome.fate, Rejection) else None
-        if pause_rounds := self._choice.add_outcome(sealer.key, rejection, num_sealers=len(sealers)):
-            self.time += pause_rounds * sealer.round_steps
-            sealer.outcomes.append(outcome._replace(num_tokens=pause_rounds * outcome.num_tokens, fate="paused"))
-        self.sealer = by_key[self._choice.rank(by_key)[0]]
+        if pause_rounds := self._choice.add_outcome(aggregator.key, rejection, num_sealers=len(aggregators)):
+            self.time += pause_rounds * aggregator.round_steps
+            aggregator.outcomes.append(outcome._replace(num_tokens=pause_rounds * outcome.num_tokens, fate="paused"))
+        self.aggregator = by_key[self._choice.rank(by_key)[0]]
 
     def publish(self, result: RoundResult) -> Published:
         """Turn the update of a member into what the others receive."""
@@ -279,20 +281,22 @@ def make_members(workers: Sequence[Trainer], inner_steps: int) -> list[Volunteer
     return members
 
 
-def make_sealers(task: Task, model: ScreeningModel, count: int) -> list[Sealer]:
-    """Create sealers whose rounds take `inner_steps`. Real sealers do not coordinate, so they end at other times."""
+def make_aggregators(task: Task, model: ScreeningModel, count: int) -> list[Aggregator]:
+    """Create aggregators whose rounds take `inner_steps`. Real ones do not coordinate, so their rounds are staggered."""
     round_steps = task.train_config.inner_steps
-    sealers = []
+    aggregators = []
     seqs = Counter[bytes]()
     for index in range(count):
         rng = np.random.default_rng(index)
         screening = Screening(model, tensors=task.family.tensors, fixed_point_exponent=FIXED_POINT_EXPONENT, rng=rng)
         first_end = round_steps - round_steps * index // count
-        key = b"sealer %d" % index
-        sealers.append(
-            Sealer(key=key, screening=screening, theta=task.theta0, round_steps=round_steps, time=first_end, seqs=seqs)
+        key = b"sealer %d" % index  # Guests rank these keys by a hash, so other bytes would change the results.
+        aggregators.append(
+            Aggregator(
+                key=key, screening=screening, theta=task.theta0, round_steps=round_steps, time=first_end, seqs=seqs
+            )
         )
-    return sealers
+    return aggregators
 
 
 def make_key(index: int) -> bytes:
@@ -307,7 +311,7 @@ def send(published: Published, nodes: Sequence[_Node], latency: float) -> None:
 
 
 class Swarm:
-    """Volunteers and sealers that train one model.
+    """Volunteers and aggregators that train one model.
 
     Args:
         theta0: The initial weights [A].
@@ -319,10 +323,10 @@ class Swarm:
     """
 
     def __init__(
-        self, theta0: Floats, volunteers: Sequence[Volunteer], sealers: Sequence[Sealer] = (), *, latency: float
+        self, theta0: Floats, volunteers: Sequence[Volunteer], aggregators: Sequence[Aggregator] = (), *, latency: float
     ) -> None:
         self.volunteers = volunteers
-        self.sealers = sealers
+        self.aggregators = aggregators
         self.theta = theta0.copy()
         self.newest: Published | None = None
         self._latency = latency
@@ -335,15 +339,15 @@ class Swarm:
 
     @property
     def outcomes(self) -> list[Outcome]:
-        return [outcome for sealer in self.sealers for outcome in sealer.outcomes]
+        return [outcome for aggregator in self.aggregators for outcome in aggregator.outcomes]
 
     def run(self, config: TrainConfig) -> None:
         """Train until every volunteer has seen that the budget is spent.
 
         Raises:
-            RuntimeError: If the sealers use so few updates that the run has stalled.
+            RuntimeError: If the aggregators use so few updates that the run has stalled.
         """
-        members = [volunteer for volunteer in self.volunteers if volunteer.sealer is None]
+        members = [volunteer for volunteer in self.volunteers if volunteer.aggregator is None]
         estimates = {volunteer: ProgressEstimate(config.round_tokens) for volunteer in self.volunteers}
         for member in members:
             estimates[member].num_workers = len(members)
@@ -358,7 +362,7 @@ class Swarm:
                 continue
             num_steps += 1
             if num_steps > MAX_SLOWDOWN * config.num_steps:
-                raise RuntimeError("the sealers use hardly any updates")
+                raise RuntimeError("the aggregators use hardly any updates")
 
             estimate = estimates[volunteer]
             known_tokens = volunteer.num_tokens + volunteer.worker.learner.round_tokens
@@ -368,33 +372,33 @@ class Swarm:
                 self._hand_over(volunteer, result)
 
     def _close_cohorts(self, before: float, budget_tokens: int) -> None:
-        """End the sealers' rounds that are over before the time `before`."""
-        while self.sealers:
-            sealer = min(self.sealers, key=lambda sealer: sealer.time)
-            if sealer.time >= before - EPSILON:
+        """End the aggregators' rounds that are over before the time `before`."""
+        while self.aggregators:
+            aggregator = min(self.aggregators, key=lambda aggregator: aggregator.time)
+            if aggregator.time >= before - EPSILON:
                 return
-            num_earlier = len(sealer.outcomes)
-            if aggregate := sealer.end_round(len(self.sealers), budget_tokens):
+            num_earlier = len(aggregator.outcomes)
+            if aggregate := aggregator.end_round(len(self.aggregators), budget_tokens):
                 self._publish(aggregate)
             # A volunteer with `on_update` is an attacker, which does not give up.
             honest = {guest.key: guest for guest in self.volunteers if guest.on_update is None}
-            for outcome in sealer.outcomes[num_earlier:]:
+            for outcome in aggregator.outcomes[num_earlier:]:
                 if outcome.key in honest:
-                    honest[outcome.key].react(outcome, self.sealers)
+                    honest[outcome.key].react(outcome, self.aggregators)
 
     def _hand_over(self, volunteer: Volunteer, result: RoundResult) -> None:
-        if volunteer.sealer is None:
+        if volunteer.aggregator is None:
             self._publish(volunteer.publish(result))
         elif volunteer.on_update is not None:
             volunteer.on_update(volunteer, result)
         else:
-            volunteer.sealer.submit(volunteer.key, result.delta, result.num_tokens, volunteer.delay)
+            volunteer.aggregator.submit(volunteer.key, result.delta, result.num_tokens, volunteer.delay)
 
     def _publish(self, published: Published) -> None:
         published.add_to(self.theta)
         self.newest = published
         present = [volunteer for volunteer in self.volunteers if volunteer.time < volunteer.stop_time]
-        send(published, [*present, *self.sealers], self._latency)
+        send(published, [*present, *self.aggregators], self._latency)
 
 
 def train_alone(task: Task) -> Floats:

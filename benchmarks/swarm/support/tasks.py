@@ -42,7 +42,7 @@ def initialize_on_text(preset: Preset, text: Text) -> tuple[Family, Floats]:
 
 
 class PrivateText:
-    """The text on which sealers screen updates."""
+    """The text on which aggregators screen updates."""
 
     def __init__(self, text: Text, tokenizer: TextTokenizer, seed: int) -> None:
         self._text = TokenizedText(text, tokenizer)
@@ -83,7 +83,7 @@ class Task:
         return Trainer(self.family, self.train_config, self.outer_config, self.theta0, text, seed=seed, plan=plan)
 
     def make_screening_model(self, text: Text) -> ScreeningModel:
-        """Return the functions with which sealers screen updates on `text`."""
+        """Return the functions with which aggregators screen updates on `text`."""
         preset = Preset(self.family, self.train_config, self.outer_config)
         return build_screening_model(preset, PrivateText(text, self.family.tokenizer, self.seed).draw_sequences)
 

@@ -15,6 +15,6 @@ Its text and its training:
 A run:
     create: Writes a new run.
     worker, dataset: Load and recognize the dataset, build the trainer, and run its loop for a node.
-    validation, evaluator, screening: Measure the validation curve, the admin's losses and the guests' updates.
+    validation, evaluator, public: Measure the validation curve, the admin's losses and the guests' updates.
     plan: Estimates the costs.
 """

@@ -1,6 +1,6 @@
 """Open the text on which a node measures updates, and build the admin's evaluator.
 
-A sealer screens its guests' updates on this text (see `aggregation`), and the admin's commands measure on it what
+An aggregator screens its guests' updates on this text (see `lm.public`), and the admin's commands measure on it what
 updates have done to the model. It never includes the run's validation set, because an update can be fitted to a known
 text.
 """

@@ -69,15 +69,16 @@ def describe_new_dataset(genesis: Genesis, config: NodeConfig, request: DatasetR
     permissions = choose_founder_options(location, listing)
     notices += find_dataset_warnings(listing, permissions)
     if config.with_options(permissions) != config:
-        text = "this node and all sealers need that option too, or they can neither train nor screen on the dataset"
+        sealers = genesis.sealer_title.plural
+        text = f"this node and all {sealers} need that option too, or they can neither train nor screen on the dataset"
         notices.append(Notice.warning(Code.DATASET_NEEDS_PERMISSION, text, hint="Start them again with it."))
     if read_run_dataset(genesis).source is None:
         text = "workers that have brought their own text keep it, and this run has required that so far"
         hint = "To follow, each of them must run `spikemesh config FOLDER --unset data`, and start again."
         notices.append(Notice.warning(Code.OWN_DATA_KEPT, text, hint=hint))
     if genesis.is_public and (config.data or config.eval_data):
-        text = "this node keeps its own text. A sealer rejects honest work if that does not resemble the new dataset"
-        hint = "If it does not, change or unset the options `data` and `eval-data` on each sealer (`spikemesh config`)."
+        text = "this node keeps its own text. It may reject honest work, unless that text resembles the new dataset"
+        hint = "If it does not, change or unset `data` and `eval-data` on each aggregator (`spikemesh config`)."
         notices.append(Notice.warning(Code.OWN_DATA_KEPT, text, hint=hint))
     description = encode_replaced_dataset(ReplacedDataset(source=listing, num_text_bytes=corpus.num_dataset_bytes))
     return description, notices

@@ -327,7 +327,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
     events.emit(dataset.describe(bytes_per_token))
     # A sealer needs memory to score the validation set, and to screen the updates of uninvited workers (guests).
     # `plan_device` could not know the node's role yet, so choose again. The node of `doctor --bench` does neither.
-    if session.node.role == "sealer" and (genesis.is_public or session.model.make_scorer is not None):
+    if session.node.context.is_sealer and (genesis.is_public or session.model.make_scorer is not None):
         plan = _choose_plan(config, genesis, is_sealer=True)
     size = describe_size(family)
     events.emit(Notice.info(Code.DEVICE_CHOSEN, [f"model  {size}", f"device {plan}"], size=size, plan=str(plan)))

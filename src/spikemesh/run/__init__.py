@@ -11,7 +11,7 @@ Creating and joining a run:
     node_thread: Runs a node in the background.
     bootstrap: Downloads the genesis and the initial weights for a joining node.
     target: Resolves a folder, a ticket or a page's URL.
-    waiting: Waits for a public run's sealers.
+    waiting: Waits for a public run's aggregators.
     costs: Estimates what a node will use, and refuses a run that does not fit.
     stop: Asks a node in another process to stop.
 

@@ -120,7 +120,7 @@ class RunFolder:
             if folder.read_origin() is not None:
                 hint = f"Start it again with `spikemesh join {quote_path(path)}`."
                 if folder.is_running:
-                    hint = "It is waiting for a sealer to come online, and then continues by itself."
+                    hint = "It is waiting for an aggregator to come online, and then continues by itself."
                 raise TicketError(f"the node in {path} has not received its run yet.", hint=hint)
             problem = f"{path} has no genesis.msgpack" if path.exists() else f"there is no folder {path}"
             raise TicketError(

@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from spikemesh.errors import ModelMismatch, StoreBusy, check_is_list, require_extras
+from spikemesh.errors import ModelMismatch, ModerationError, StoreBusy, check_is_list, require_extras
 from spikemesh.notices import Notice
 from spikemesh.run.admin.history import (
     LogEntry,
@@ -48,6 +48,7 @@ from spikemesh.swarm.crdt.moderation import (
     Rollback,
     Steer,
 )
+from spikemesh.swarm.crdt.titles import AGGREGATOR, SEALER, SealerTitle
 from spikemesh.utils.units import quote_path
 
 
@@ -333,37 +334,71 @@ class Run:
 
         return commands.invite(self._folder, self._model, name).ticket or ""
 
-    def add_sealer(self, key: str, *, dry_run: bool = False) -> Outcome:
-        """Let a node seal updates and aggregate those of guests, so that the run continues while the admin is offline.
+    def add_aggregator(self, key: str, *, dry_run: bool = False) -> Outcome:
+        """Let a node of a public run combine guests' updates, so that the run continues while the admin is offline.
 
         Args:
             key: The node's key, which is `Run.statistics().id` on its machine. The first few hex digits suffice for a
                 member that has published an update or has connected to this node.
             dry_run: Only return what would happen.
         """
-        _check_is_text(key)
-        return self._moderate(lambda records: AddSealer(find_key(self._folder, records, key)), dry_run=dry_run)
+        return self._add_sealer(AGGREGATOR, key, dry_run=dry_run)
 
-    def remove_sealer(
+    def remove_aggregator(
         self, key: str, *, restore: str | Path | None = None, force: bool = False, dry_run: bool = False
     ) -> Outcome:
-        """Remove a sealer for good. It stays a member if its invite is active.
+        """Remove an aggregator of a public run for good. It stays a member if its invite is active.
 
         If this node has found a signed model that is not the sum of its updates, the run also returns to this node's
         newest restore point from before that model, or to the initial weights if there is none.
 
         Args:
-            key: The first few hex digits of a sealer's key, from `members`.
+            key: The first few hex digits of its key, from `members`.
             restore: Return to this restore point instead, as in `rollback`.
             force: Continue although this node lacks the result of a command that was given on another machine.
             dry_run: Only return what would happen.
         """
+        return self._remove_sealer(AGGREGATOR, key, restore=restore, force=force, dry_run=dry_run)
+
+    def add_sealer(self, key: str, *, dry_run: bool = False) -> Outcome:
+        """Let a node of a private run seal updates, so that the run continues while the admin is offline.
+
+        The arguments are those of `add_aggregator`.
+        """
+        return self._add_sealer(SEALER, key, dry_run=dry_run)
+
+    def remove_sealer(
+        self, key: str, *, restore: str | Path | None = None, force: bool = False, dry_run: bool = False
+    ) -> Outcome:
+        """Remove a sealer of a private run for good. The arguments and the effects are those of `remove_aggregator`."""
+        return self._remove_sealer(SEALER, key, restore=restore, force=force, dry_run=dry_run)
+
+    def _add_sealer(self, title: SealerTitle, key: str, *, dry_run: bool) -> Outcome:
         _check_is_text(key)
+        self._check_title(title)
+        return self._moderate(lambda records: AddSealer(find_key(self._folder, records, key)), dry_run=dry_run)
+
+    def _remove_sealer(
+        self, title: SealerTitle, key: str, *, restore: str | Path | None, force: bool, dry_run: bool
+    ) -> Outcome:
+        _check_is_text(key)
+        self._check_title(title)
 
         def make_action(records: RecordSet) -> Action:
             return RemoveSealer(find_key(self._folder, records, key))
 
         return self._moderate(make_action, restore=restore, force=force, dry_run=dry_run)
+
+    def _check_title(self, title: SealerTitle) -> None:
+        """Refuse a command that is meant for the other kind of run."""
+        genesis = self._folder.read_genesis()
+        own = genesis.sealer_title
+        if title != own:
+            kind = "public" if genesis.is_public else "private"
+            raise ModerationError(
+                f"this run is {kind}, so it has {own.plural} instead.",
+                hint=f"Use `{own.command}`, or in Python `add_{own.noun}` and `remove_{own.noun}`.",
+            )
 
     def ban(
         self,
@@ -377,7 +412,8 @@ class Run:
         """Ban a key or an invite. Earlier updates stay in the model by default.
 
         Banning a key also revokes its invite, because the banned person still has the ticket. The other keys that have
-        published under that invite stay members. Banning a sealer also does what `remove_sealer` does.
+        published under that invite stay members. Banning an aggregator or a sealer also removes it, as
+        `remove_aggregator` describes.
 
         Args:
             key: The first few hex digits of a key from `members`.
@@ -449,7 +485,7 @@ class Run:
         return self._moderate(lambda records: Rollback(find_update(records, update)), force=force, dry_run=dry_run)
 
     def sync(self) -> Outcome:
-        """Exchange updates with the peers and buckets once. On a sealer, also seal."""
+        """Exchange updates with the peers and buckets once. On an aggregator or a sealer, also seal."""
         from spikemesh.run.admin import commands
 
         return commands.sync(self._folder, self._model)

@@ -236,7 +236,9 @@ async def _run_with_ticket(
             is_serving=True,
             deadline_s=deadline_s,
         ) as session:
-            duties = "seals, stores and forwards" if session.node.role == "sealer" else "stores and forwards"
+            duties = "stores and forwards"
+            if session.node.context.is_sealer:
+                duties = f"{session.node.ledger.genesis.sealer_title.verb}, {duties}"
             if plan.training is not None and training is None:
                 session.node.is_training = False
                 text = f"only its own script can train this run's model, so this node only {duties} updates"
@@ -245,7 +247,7 @@ async def _run_with_ticket(
             elif plan.training is None:  # The option is saved, so the user may have passed it long ago.
                 text = f"this node does not train, but it {duties} updates"
                 hint = "To train, start it with --train."
-                if session.node.role == "sealer" and session.node.aggregator is not None:
+                if session.node.role == "aggregator":
                     hint = "To train on this machine too, join like any guest in a second terminal."
                 session.node.events.emit(Notice.info(Code.TRAINING_DISABLED, text, hint=hint))
             needs_new_key = asyncio.Event()
@@ -277,7 +279,7 @@ async def _run_with_ticket(
             f"with a new key. Its merged updates still count, and the old key is saved as {old_key_file}"
         )
         session.node.events.emit(Notice.warning(Code.IDENTITY_RENEWED, text, old_key_file=old_key_file))
-        was_sealer = session.node.role == "sealer"
+        was_sealer = session.node.context.is_sealer
         contact = None
         training_delay_s = None
 
@@ -385,8 +387,8 @@ async def _run_tasks(
                 node.events.emit(Notice.warning(Code.NOT_ADMITTED, text, hint=hint))
             elif training is not None and node.role == "guest" and not _can_dial(session):
                 text = (
-                    "a guest sends its updates directly to a sealer, but this node knows only a bucket, so it follows "
-                    "the run and does not train"
+                    "a guest sends its updates directly to an aggregator, but this node knows only a bucket, so it "
+                    "follows the run and does not train"
                 )
                 command = f"spikemesh join TICKET --folder {quote_path(session.folder.path)}"
                 hint = f"Ask for the ticket of a running node, or for one with an invite, and run `{command}`."

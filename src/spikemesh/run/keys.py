@@ -40,8 +40,8 @@ ADMIN_KEYS_VARIABLE = "SPIKEMESH_ADMIN_KEYS"
 
 ADDRESS_POLL_S = 1.0
 
-MAX_SEALER_ADDRESSES = 4
-"""A sealer reports its own addresses, and must not be able to make a ticket too long."""
+MAX_AGGREGATOR_ADDRESSES = 4
+"""An aggregator reports its own addresses, and must not be able to make a ticket too long."""
 
 
 def get_admin_key_folder() -> Path:
@@ -164,14 +164,14 @@ def get_shared_invite(folder: RunFolder) -> Identity | None:
 def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
     """Return a ticket that leads to the running node or, if no node is running, to the run's buckets.
 
-    The ticket of a public run also leads to its sealers.
+    The ticket of a public run also leads to its aggregators.
 
     Args:
         folder: The node's folder.
         invite: The name of the invite to include, or False for none. True includes `get_shared_invite`.
 
     Raises:
-        TicketError: If there is neither a running node nor a bucket, nor a relay at which to find a sealer.
+        TicketError: If there is neither a running node nor a bucket, nor a relay at which to find an aggregator.
         ModerationError: If the invite is unknown or revoked, or is another's and this machine lacks the admin key.
     """
     key = _find_invite(folder, invite) if invite is not False else None
@@ -179,7 +179,7 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
     others = _list_saved_members(folder)[: MAX_TICKET_PEERS - 1] if isinstance(invite, str) else []
     is_public = folder.read_genesis().is_public
     if is_public and not others:
-        others = _list_other_sealers(folder)
+        others = _list_other_aggregators(folder)
     saved = _read_saved_ticket(folder)
     if saved is not None:
         # The node has saved the buckets and relays that it uses, which `config.toml` may no longer have.
@@ -197,12 +197,12 @@ def get_current_ticket(folder: RunFolder, invite: str | bool = True) -> str:
 
 
 def get_public_ticket(folder: RunFolder) -> str:
-    """Return the ticket for a public run's page. It has no invite, and leads to this node and to the sealers.
+    """Return the ticket for a public run's page. It has no invite, and leads to this node and to the aggregators.
 
     The node need not have run yet. With relays, a key is enough to find a node, so the ticket outlives any change of
     address. The options `relay` and `bucket` cannot hold credentials, so they stay.
     """
-    return make_ticket(folder, [_describe_self(folder), *_list_other_sealers(folder)], None)
+    return make_ticket(folder, [_describe_self(folder), *_list_other_aggregators(folder)], None)
 
 
 def _describe_self(folder: RunFolder) -> PeerInfo:
@@ -226,12 +226,12 @@ def _describe_self(folder: RunFolder) -> PeerInfo:
     return PeerInfo(id=_read_own_id(folder), addresses=addresses)
 
 
-def _list_other_sealers(folder: RunFolder) -> list[PeerInfo]:
-    """Return the other sealers, even those that are offline. They have addresses only in a run without relays."""
+def _list_other_aggregators(folder: RunFolder) -> list[PeerInfo]:
+    """Return the other aggregators, even those that are offline. They have addresses only in a run without relays."""
     keys = sorted(read_records(folder.path).roster.sealers - {_read_own_id(folder)})
     addresses = {}
     if keys and not _has_relays(folder):
-        addresses = {peer.id: peer.addresses[:MAX_SEALER_ADDRESSES] for peer in folder.read_peers()}
+        addresses = {peer.id: peer.addresses[:MAX_AGGREGATOR_ADDRESSES] for peer in folder.read_peers()}
     return [PeerInfo(id=key, addresses=addresses.get(key, ())) for key in keys[: MAX_TICKET_KEYS - 1]]
 
 

@@ -356,7 +356,7 @@ def _make_screening_model(
 def _describe_missing_aggregation() -> Notice:
     text = "this sealer cannot compute the model's loss, so it does not take the updates of this public run's guests"
     hint = "Install the version of spikemesh that the run was created with."
-    return Notice.warning(Code.SEALER_LACKS_LOSS, text, hint=hint)
+    return Notice.warning(Code.AGGREGATOR_LACKS_LOSS, text, hint=hint)
 
 
 async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_patient: bool = False) -> int:

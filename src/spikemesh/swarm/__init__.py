@@ -1,7 +1,7 @@
 """Replicates one vector of parameters between nodes. It needs no torch, and knows nothing about training or models.
 
 Start with `node.Node`, which puts these subpackages together:
-    roles: What some nodes do besides syncing: administer the run, seal updates and aggregate those of guests.
+    roles: What some nodes do besides syncing: administer the run, seal updates and score the model.
     sync: Gets records and blobs from peers and buckets, and serves them.
     ledger: A node's copy of the run, in memory and on disk.
 

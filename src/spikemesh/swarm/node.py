@@ -182,7 +182,7 @@ class Node:
         if self.id in roster.banned:
             return "banned"
         if self.context.is_member:
-            return "sealer" if self.context.is_sealer else "member"
+            return roster.genesis.sealer_title.noun if self.context.is_sealer else "member"
         if proof is not None and proof.invite not in roster.invites:
             return "invited"
         if self.ledger.genesis.is_public:

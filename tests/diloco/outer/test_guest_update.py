@@ -27,7 +27,7 @@ QUARTER_BYTES = Selection(4).count_bytes(SIZE)
 
 
 def send(optimizer: OuterOptimizer, num_workers: int = 8, **options: Any) -> Floats:
-    """End a round, and return the values [A] that its sealer reads."""
+    """End a round, and return the values [A] that its aggregator reads."""
     result = optimizer.compute_guest_update(num_workers, **options)
     return read_signs(result.delta, num_coordinates=optimizer.num_coordinates)[:]
 

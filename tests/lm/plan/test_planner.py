@@ -153,10 +153,10 @@ def test_the_plan_and_a_new_node_share_one_rule_of_thumb(name: str, device: str,
     assert "rule of thumb" in speed.note
 
 
-def test_a_sealer_needs_main_memory_for_a_copy_of_the_model() -> None:
+def test_an_aggregator_needs_main_memory_for_a_copy_of_the_model() -> None:
     result = plan(is_public=True)
     assert result.size.scoring_bytes == pytest.approx(4 * result.size.num_parameters, rel=0.05)
-    assert result.sealers.host_bytes > result.size.follower_bytes + result.size.scoring_bytes
+    assert result.aggregator.host_bytes > result.size.follower_bytes + result.size.scoring_bytes
 
 
 def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:
@@ -175,15 +175,15 @@ def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:
 
 
 def test_a_guests_traffic_does_not_grow_with_the_swarm() -> None:
-    few = plan(is_public=True, num_workers=3, num_sealers=3)
-    huge = plan(is_public=True, num_workers=2000, num_sealers=32)
+    few = plan(is_public=True, num_workers=3, num_aggregators=3)
+    huge = plan(is_public=True, num_workers=2000, num_aggregators=32)
     assert huge.timing.download_bytes_per_day == pytest.approx(few.timing.download_bytes_per_day)
     assert huge.timing.upload_bytes_per_day == huge.timing.download_bytes_per_day
     assert plan(is_public=True, mbit=2).timing.join_s == math.inf
 
 
 def test_a_guests_round_is_set_by_time() -> None:
-    options = {"is_public": True, "num_sealers": 3}
+    options = {"is_public": True, "num_aggregators": 3}
     default = plan(tokens_per_s=2000, **options)
     fast = plan(tokens_per_s=8000, **options)
     assert default.timing.round_s == fast.timing.round_s == compute_default_round_s(default.size.num_parameters, 3)
@@ -195,8 +195,8 @@ def test_a_guests_round_is_set_by_time() -> None:
     assert longer.timing.download_bytes_per_day == pytest.approx(default.timing.download_bytes_per_day / 2)
 
     stretched = plan("10b", {"outer.round_s": 10}, **options)
-    assert stretched.sealers.is_stretched and not default.sealers.is_stretched
-    assert stretched.sealers.time_share == CLOSING_SHARE and stretched.timing.round_s > 10
+    assert stretched.aggregator.is_stretched and not default.aggregator.is_stretched
+    assert stretched.aggregator.time_share == CLOSING_SHARE and stretched.timing.round_s > 10
 
 
 def test_a_guest_trains_on_no_more_than_an_update_may_claim() -> None:
@@ -206,7 +206,7 @@ def test_a_guest_trains_on_no_more_than_an_update_may_claim() -> None:
 
 
 @pytest.mark.parametrize("num_workers", [8, 200])
-@pytest.mark.parametrize("options", [(), ("--public", "--sealers", "3", "--link", "100/100")])
+@pytest.mark.parametrize("options", [(), ("--public", "--aggregators", "3", "--link", "100/100")])
 def test_following_the_warning_of_too_few_rounds_ends_it(run: Run, num_workers: int, options: tuple[str, ...]) -> None:
     def print_plan(workers: object, tokens: object, *more: str) -> str:
         return run("plan", "--preset", "10b", "--workers", str(workers), "--tokens", str(tokens), *options, *more)[1]
@@ -230,14 +230,14 @@ def test_the_quoted_speedups_are_those_of_the_benchmark() -> None:
     assert LATE_SPEEDUP.speedup == round(read_results("speedup.short.late")["guests64_late.speedup"], 1)
 
 
-def test_one_sealer_is_enough_for_a_few_guests_of_a_small_model() -> None:
+def test_one_aggregator_is_enough_for_a_few_guests_of_a_small_model() -> None:
     assert plan("nano", is_public=True, num_workers=3, tokens_per_s=700, link=HOME_LINK).num_waiting == 0
 
 
 def test_guests_without_a_slot_do_not_shorten_a_run() -> None:
     crowded = plan(is_public=True, link=Link(10, 10))
-    num_slots = crowded.sealers.num_slots
-    assert crowded.num_waiting == 200 - num_slots > 0 and crowded.sealers.slowdown == 1
+    num_slots = crowded.aggregator.num_slots
+    assert crowded.num_waiting == 200 - num_slots > 0 and crowded.aggregator.slowdown == 1
     assert crowded.timing == plan(is_public=True, link=Link(10, 10), num_workers=num_slots).timing
 
 
@@ -249,12 +249,14 @@ def test_a_connection_that_cannot_keep_up_lengthens_a_public_run(slow: dict[str,
 
 def test_the_plan_of_one_pc_matches_the_simulator() -> None:
     measured = read_results("public_run.one_pc")
-    sealer = plan("1b", {"outer.round_s": 300}, is_public=True, num_workers=50, link=HOME_LINK).sealers
-    assert 50 <= sealer.num_slots_with_member <= measured["crowd.slots"]
-    assert 86_400 * sealer.download_bytes_per_s / 1e9 == pytest.approx(measured["steady.sealer_download"], rel=0.15)
-    assert 86_400 * sealer.upload_bytes_per_s / 1e9 == pytest.approx(measured["steady.sealer_upload"], rel=0.15)
+    aggregator = plan("1b", {"outer.round_s": 300}, is_public=True, num_workers=50, link=HOME_LINK).aggregator
+    assert 50 <= aggregator.num_slots_with_member <= measured["crowd.slots"]
+    assert 86_400 * aggregator.download_bytes_per_s / 1e9 == pytest.approx(
+        measured["steady.aggregator_download"], rel=0.15
+    )
+    assert 86_400 * aggregator.upload_bytes_per_s / 1e9 == pytest.approx(measured["steady.aggregator_upload"], rel=0.15)
     # The plan leaves out the gossip, and the updates of the member in the simulation.
-    assert 86_400 * sealer.relay_bytes_per_s / 1e9 == pytest.approx(measured["steady.relay"], rel=0.25)
+    assert 86_400 * aggregator.relay_bytes_per_s / 1e9 == pytest.approx(measured["steady.relay"], rel=0.25)
 
 
 def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warnings(run: Run) -> None:
@@ -268,16 +270,16 @@ def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warning
 
 def test_the_plan_of_a_public_run_matches_the_simulator() -> None:
     """docs/findings.md names the command and the commit."""
-    result = plan(is_public=True, num_sealers=3)
+    result = plan(is_public=True, num_aggregators=3)
     assert result.timing.download_bytes_per_day / 1e9 == pytest.approx(27.0, rel=0.1)
     assert result.timing.upload_bytes_per_day / 1e9 == pytest.approx(26.9, rel=0.1)
-    for bytes_per_s in (result.sealers.download_bytes_per_s, result.sealers.upload_bytes_per_s):
+    for bytes_per_s in (result.aggregator.download_bytes_per_s, result.aggregator.upload_bytes_per_s):
         assert 86_400 * bytes_per_s / 1e9 == pytest.approx(532, rel=0.15)
 
 
-def test_a_sealers_costs_are_near_those_that_were_measured() -> None:
+def test_an_aggregators_costs_are_near_those_that_were_measured() -> None:
     """docs/findings.md names the command and the commit."""
-    assert plan(is_public=True, num_sealers=3).sealers.time_share == pytest.approx(0.212, rel=0.15)
+    assert plan(is_public=True, num_aggregators=3).aggregator.time_share == pytest.approx(0.212, rel=0.15)
     assert estimate_host_s(1, 1, 0) == pytest.approx(91e-9, rel=0.15)
     memory_bytes = FOLLOWER_PROCESS_BYTES + estimate_aggregation_memory_bytes(load_preset("10b"))
     assert memory_bytes == pytest.approx(845e6, rel=0.15)
@@ -286,13 +288,13 @@ def test_a_sealers_costs_are_near_those_that_were_measured() -> None:
 def test_command_plans_a_public_run(run: Run) -> None:
     command = "plan", "--preset", "10b", "--workers", "200"
     code, out, _ = run(*command, "--public", "--link", "5/5")
-    assert code == 0 and "Each sealer" in out and "cannot keep up" in out
+    assert code == 0 and "Each aggregator" in out and "cannot keep up" in out
     assert "inner_steps" not in out
     result = json.loads(run(*command, "--public", "--json")[1])
-    assert result["sealers"]["num_sealers"] == 1
+    assert result["aggregator"]["num_aggregators"] == 1
     for link in ("100", "0/20", "nan/1", "1/2/3"):
         assert run(*command, "--public", "--link", link)[0] == 2
-    assert run(*command, "--sealers", "3")[0] == 2
+    assert run(*command, "--aggregators", "3")[0] == 2
 
 
 def test_command_measures_a_local_dataset(run: Run, tmp_path: Path) -> None:

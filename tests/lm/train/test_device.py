@@ -99,7 +99,7 @@ def test_auto_takes_an_apple_gpu_only_if_it_is_faster() -> None:
 
 
 @pytest.mark.parametrize("name", ["auto", "mps"])
-def test_sealer_does_not_touch_the_apple_gpu_of_its_trainer(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aggregator_does_not_touch_the_apple_gpu_of_its_trainer(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It plans its screening in another thread, when the first guest submits an update."""
     family, train_config, _ = load_preset("25m")
     used_devices = []
@@ -157,7 +157,7 @@ def test_memory_that_torch_has_cached_counts_as_free() -> None:
     assert Machine(gpu="cuda", cached_gb=14).plan() == Machine(gpu="cuda").plan()
 
 
-def test_sealer_screens_on_its_gpu_and_leaves_room_if_it_also_trains() -> None:
+def test_aggregator_screens_on_its_gpu_and_leaves_room_if_it_also_trains() -> None:
     t4 = Machine(gpu="cuda", has_triton=True)
     assert t4.plan("10b", choose=plan_screening, is_training=False, **AUTO).device == "cuda"
     with pytest.raises(InsufficientMemory, match="--no-train"):
@@ -171,7 +171,9 @@ def test_sealer_screens_on_its_gpu_and_leaves_room_if_it_also_trains() -> None:
 
 
 @pytest.mark.long
-def test_sealer_of_a_public_run_needs_memory_to_screen_guests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aggregator_of_a_public_run_needs_memory_to_screen_guests(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without any memory for screening, only a node that screens guests is refused."""
     monkeypatch.setattr(device, "SHARED_SCREENING_FRACTION", 0)
     (text := tmp_path / "text.txt").write_text("the quick brown fox\n" * 500)
@@ -233,7 +235,7 @@ def test_impossible_requests_are_refused(machine: Machine, options: dict[str, st
 
 def test_training_sealer_leaves_main_memory_for_scoring() -> None:
     assert Machine(gpu="cuda", host_gb=11).plan("10b", scores_model=True) == Machine(gpu="cuda", host_gb=9).plan("10b")
-    with pytest.raises(InsufficientMemory, match="is a sealer"):
+    with pytest.raises(InsufficientMemory, match="scores the validation set"):
         Machine(gpu="cuda", host_gb=9).plan("10b", scores_model=True)
 
 
@@ -243,7 +245,7 @@ def test_founder_of_a_private_run_needs_that_memory(tmp_path: Path, monkeypatch:
     (text := tmp_path / "text.txt").write_text("the quick brown fox\n" * 500)
     spikemesh.create(tmp_path / "run", data=text, preset="tiny", tokens=1)
     with (
-        pytest.raises(InsufficientMemory, match="is a sealer"),
+        pytest.raises(InsufficientMemory, match="scores the validation set"),
         spikemesh.join(tmp_path / "run", bind="127.0.0.1:0") as run,
     ):
         run.wait()

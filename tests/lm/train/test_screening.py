@@ -1,4 +1,4 @@
-"""A sealer closes its batches in any thread of an aggregate, and each thread has a heap of its own."""
+"""An aggregator closes its cohorts in any thread of a thread pool, and each thread has a heap of its own."""
 
 import platform
 import subprocess

@@ -97,7 +97,7 @@ def test_whole_path(kind: str, tmp_path: Path, run: Run, monkeypatch: pytest.Mon
     assert loss < 0.95 * initial_loss
     assert any(spikemesh.generate(guest, "the", seed=seed) for seed in range(3))
 
-    # These are the sample of `init`, the guest's pieces and held-out text, and the sealer's text for screening.
+    # These are the sample of `init`, the guest's pieces and held-out text, and the aggregator's text for screening.
     for text in [*texts, b"".join(load_validation_set(genesis, folder))]:
         assert (b"[user]" in text) == (template is not None) != (b"user: " in text)
 

@@ -120,7 +120,7 @@ def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch:
         check_join(founder.path, genesis, state_bytes=0, config=NodeConfig())
 
 
-def test_a_sealer_is_warned_if_its_batches_do_not_fit(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_aggregator_is_warned_if_its_cohorts_do_not_fit(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     follower = Footprint(TINY.num_parameters, TINY.topk_fraction)
     needed_bytes = follower.estimate_folder_bytes(keep_gb=4) + follower.estimate_aggregation_bytes()
     for free_bytes, is_warned in ((needed_bytes, False), (needed_bytes - 1, True)):

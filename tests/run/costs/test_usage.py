@@ -15,7 +15,7 @@ from spikemesh.lm.plan.usage import estimate_usage
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.costs.capacity import TYPICAL_SEALERS
+from spikemesh.run.costs.capacity import TYPICAL_AGGREGATORS
 from spikemesh.run.costs.usage import GOSSIP_BYTES_PER_DAY, describe_usage
 from spikemesh.swarm.crdt import Settings
 
@@ -40,7 +40,7 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
         is_public=is_public,
     )
     settings = Settings(round_s=round_s or None, round_tokens=preset.train.round_tokens)
-    roster = SimpleNamespace(genesis=genesis, settings=settings, sealers=range(TYPICAL_SEALERS))
+    roster = SimpleNamespace(genesis=genesis, settings=settings, sealers=range(TYPICAL_AGGREGATORS))
     config = NodeConfig()
     device = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=True)
     usage = estimate_usage(preset.family, preset.train, device, DATASET, num_threads=0)
@@ -53,7 +53,7 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
         keep_gb=config.keep_gb,
         restore_gb=config.restore_gb,
         is_public=is_public,
-        num_sealers=TYPICAL_SEALERS,
+        num_aggregators=TYPICAL_AGGREGATORS,
     )
     plan = plan_run(preset, scenario)
     assert notice.fields["disk_bytes"] == pytest.approx(plan.disk_bytes, rel=0.05)

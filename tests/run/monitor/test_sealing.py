@@ -158,7 +158,7 @@ async def test_member_is_told_when_it_is_named_and_removed(mesh: Mesh) -> None:
 
 
 def test_node_that_was_named_while_offline_is_told() -> None:
-    stats = make_statistics(role="sealer", aggregator=AggregatorStatistics())
+    stats = make_statistics(role="aggregator", is_public=True, aggregator=AggregatorStatistics())
     (event,) = Announcer(Path("/nonexistent"), make_statistics(role="member")).poll(stats)
     assert event.code == Code.SEALER_ROLE_GAINED and "--eval-data" in event.hint
     assert not list(Announcer(Path("/nonexistent")).poll(stats))

@@ -83,7 +83,7 @@ def test_entries_credit_their_guests_and_tokens_count_once(steps: tuple[Seal, ..
     assert records.get_latest(derive_aggregate_key(FOUNDER)) == second.body
     assert [records.find_max_seq(key) for key in (GUS, FOUNDER, derive_aggregate_key(FOUNDER))] == [9, 1, 2]
     assert {bytes.fromhex(member.key): (member.role, member.standing) for member in list_members(records)} == {
-        FOUNDER: ("sealer", None),
+        FOUNDER: ("aggregator", None),
         GUS: ("guest", "no longer established"),
         HAL: ("guest", "new"),
         IDA: ("guest", "new"),

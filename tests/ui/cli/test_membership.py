@@ -183,7 +183,7 @@ def test_two_hundred_guests_are_listed_briefly_and_retracted_with_their_aggregat
     admin = create_tiny_run(tmp_path / "admin", text, public=True)
     folder = RunFolder(admin.path)
     keys = [peer_id(100 + number) for number in range(200)]
-    admin.add_sealer(peer_id(1).hex())
+    admin.add_aggregator(peer_id(1).hex())
     for seq, guests in enumerate([keys[:150], keys[100:]], 1):
         entries = [make_entry(key, seq, name="\x1b[2Jguest", reputation=1.2, is_established=seq == 1) for key in guests]
         with open_stopped_ledger(folder) as ledger:
@@ -201,10 +201,10 @@ def test_two_hundred_guests_are_listed_briefly_and_retracted_with_their_aggregat
     assert standings == {None: 2, "established": 100, "no longer established": 50, "new": 50}
     assert len(read("members")) < 40 and len(read("members", "--all")) > 200
     assert [len(entry.guests) for entry in admin.log()] == [150, 100] and len(read("log")) == 5
-    sealer = peer_id(1).hex()[:10]
-    assert not any(sealer in line for line in read("log")), "it would be taken for the key of a guest"
-    assert not any(sealer in line and "no update yet" in line for line in read("members"))
-    assert admin.add_sealer(peer_id(2).hex(), dry_run=True).unknown_sealers == (peer_id(2).hex(),)
+    aggregator = peer_id(1).hex()[:10]
+    assert not any(aggregator in line for line in read("log")), "it would be taken for the key of a guest"
+    assert not any(aggregator in line and "no update yet" in line for line in read("members"))
+    assert admin.add_aggregator(peer_id(2).hex(), dry_run=True).unknown_sealers == (peer_id(2).hex(),)
 
     assert "the model has 250 updates" in read("sync")[0] and "250 by 200 workers" in run("status", admin.path)[1]
     assert "stopped with 250 updates" in (admin.path / "events.jsonl").read_text()

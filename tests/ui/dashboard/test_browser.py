@@ -145,6 +145,7 @@ def test_page_shows_the_sealers_and_warns_without_hiding_the_activity(page: Page
         report()
         expect(page.locator("#summary")).to_contain_text("No sealer is reachable")
         expect(warnings).to_contain_text(["not the sum of its updates", "sealed after", "only one sealer"])
+        expect(page.locator("#sealers-heading")).to_have_text("Sealers")
         expect(page.locator("#sealers li")).to_contain_text(f"{HOSTILE_NAME} cdcdcdcdcd unreachable")
         check_accessibility(page)
         report(num_unanswered=0, findings=(), wrong_sum_signer="")
@@ -153,7 +154,7 @@ def test_page_shows_the_sealers_and_warns_without_hiding_the_activity(page: Page
         expect(warnings.locator("code")).to_have_text(["spikemesh admin sealer FOLDER KEY"])
 
 
-def test_guest_sees_its_credit_and_sealer_its_rounds(page: Page, finished_run: Path, tmp_path: Path) -> None:
+def test_guest_sees_its_credit_and_aggregator_its_rounds(page: Page, finished_run: Path, tmp_path: Path) -> None:
     guest = GuestStatistics(num_submitted=3, num_pending=1, num_unused=2, credit_in_s=40.0)
     aggregator = AggregatorStatistics(
         num_aggregates=7, round_s=300.0, round_left_s=20.0, num_slots=5, num_taken_slots=4, num_waiting=3
@@ -167,7 +168,7 @@ def test_guest_sees_its_credit_and_sealer_its_rounds(page: Page, finished_run: P
             expect(get_fact(page, "Lost or rejected")).to_have_text("2")
             expect(get_fact(page, "Round")).to_have_text("5 min ends in 20 s")
             expect(get_fact(page, "Aggregates published")).to_have_text("7")
-            expect(get_fact(page, "Places taken")).to_have_text("4 of 5 3 waiting")
+            expect(get_fact(page, "Slots taken")).to_have_text("4 of 5 3 waiting")
             assert page.locator("#members td").nth(6).inner_text() == "\N{EN DASH}", "it may have lost updates"
             labels = page.locator("dt").all_inner_texts()
             assert len(labels) == len(set(labels))

@@ -1,4 +1,4 @@
-"""A guest joins with only what a real sealer's page says, and that page reveals nothing else."""
+"""A guest joins with only what a real aggregator's page says, and that page reveals nothing else."""
 
 from __future__ import annotations
 

@@ -187,7 +187,7 @@ def measure_tokens_per_hour(tokens_by_hour: Iterable[tuple[int, int]], now_hour:
     return None if pace is None else round(pace.tokens_per_s * HOUR_S, 6)
 
 
-def test_pace_includes_the_nights_of_a_sealer() -> None:
+def test_pace_includes_the_nights_of_an_aggregator() -> None:
     eight_hours_a_day = [(24 * day + hour, 30 * (8 * day + hour)) for day in range(20) for hour in range(9)]
     assert measure_tokens_per_hour(eight_hours_a_day, 20 * 24) == 10
     assert measure_tokens_per_hour(eight_hours_a_day, 30 * 24) is None

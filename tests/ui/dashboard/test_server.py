@@ -127,7 +127,7 @@ def test_metrics_match_the_status_and_vanish_with_the_node(finished_run: Path, t
             metrics = read_metrics(url)
     assert (metrics["spikemesh_up"], metrics["spikemesh_merged_updates"]) == (1, NUM_ROUNDS)
     assert metrics["spikemesh_merged_tokens"] == sum(entry.num_tokens for entry in spikemesh.open(folder).log())
-    assert (metrics["spikemesh_sealer_reachable"], metrics["spikemesh_sealing_stalled"]) == (1, 0)
+    assert (metrics["spikemesh_sealing_node_reachable"], metrics["spikemesh_sealing_stalled"]) == (1, 0)
     expected = nats_to_bits(status.worker.held_out_loss)
     assert metrics["spikemesh_loss_held_out_bits_per_byte"] == pytest.approx(expected)
     assert 0 < metrics["spikemesh_train_text_bytes_per_second"] == status.worker.bytes_per_s
@@ -140,8 +140,8 @@ def test_metrics_name_each_sealer_and_its_problems(tmp_path: Path) -> None:
         metrics = read_metrics(url)
         with OPENER.open(url + "metrics", timeout=HANG_S) as response:
             text = response.read().decode()
-    assert f'spikemesh_sealer_reachable{{key="{"cd" * 32}",name="ada"}} 0.0' in text
-    for name in ("sealers", "stalled", "findings", "wrong_sum"):
+    assert f'spikemesh_sealing_node_reachable{{key="{"cd" * 32}",name="ada"}} 0.0' in text
+    for name in ("nodes", "stalled", "findings", "wrong_sum"):
         assert metrics[f"spikemesh_sealing_{name}"] == 1
     assert metrics["spikemesh_disk_budget_left_seconds"] == 7200
 

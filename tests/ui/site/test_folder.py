@@ -97,9 +97,9 @@ def test_decisions_rewrite_the_site_and_ask_for_an_upload(folder: RunFolder, run
     steer = ("admin", "steer", "open", "--yes", "--tokens")
     assert "upload it again" in run(*steer, "123456789")[1] and b"123456789" in PAGE.read_bytes()
 
-    sealer = Identity.generate().id
-    assert "upload it again" in run("admin", "sealer", "open", sealer.hex(), "--yes")[1]
-    assert sealer in [peer.id for peer in decode_ticket((SITE / "ticket.txt").read_text()).peers]
+    aggregator = Identity.generate().id
+    assert "upload it again" in run("admin", "aggregator", "open", aggregator.hex(), "--yes")[1]
+    assert aggregator in [peer.id for peer in decode_ticket((SITE / "ticket.txt").read_text()).peers]
 
     shutil.rmtree(SITE / "install")
     code, _, err = run(*steer, "1B")
@@ -184,7 +184,7 @@ def test_only_the_organizer_of_a_public_run_gets_a_site_and_only_on_request(home
 
     shutil.rmtree("config")
     assert run("config", "open", "--new-identity")[0] == 0
-    assert "or a sealer" in run("site", "open")[2]
+    assert "or an aggregator" in run("site", "open")[2]
 
 
 def test_site_is_not_a_part_of_a_dataset_around_it(folder: RunFolder, home: Path) -> None:

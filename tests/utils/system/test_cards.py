@@ -86,7 +86,7 @@ def test_doctor_lists_the_cards() -> None:
 
 @pytest.mark.long
 def test_node_that_does_not_train_chooses_its_card_too(tmp_path: Path) -> None:
-    """It may be a sealer, which screens updates on that card."""
+    """It may be an aggregator, which screens updates on that card."""
     spikemesh.create(tmp_path / "run", preset="tiny")
     with spikemesh.join(tmp_path / "run", device="cuda:1", train=False, bind="127.0.0.1:0"):
         assert os.environ[MASK_VARIABLE] == "1"

@@ -6,7 +6,7 @@
     local_update = UNSENT_DECAY * (local_update - sent) + momentum * sent
 
 Every node, including the sender, then adds `weight * sent` to its merged weights. A guest takes the same step, but
-sends the signs of all changes, and its sealer decides what is merged (see `spikemesh.public.screening.outer_step`).
+sends the signs of all changes, and its aggregator decides what is merged (see `spikemesh.public.screening.outer_step`).
 
 The step needs no extra state, because the new local update stays in the worker's model:
 
@@ -90,7 +90,7 @@ def compute_momentum(topk_fraction: float, num_workers: int, num_rounds: int) ->
 
 
 def compute_guest_momentum(num_workers: int, num_rounds: int) -> float:
-    """Compute the momentum of a guest. It also stands in for the guest's last update, until the aggregate has arrived."""
+    """Compute the momentum of a guest. It also stands in for the last update, until that arrives in an aggregate."""
     return min(compute_momentum(1.0, num_workers, num_rounds), MAX_GUEST_MOMENTUM)
 
 

@@ -3,7 +3,7 @@
 The learning rate follows this estimate. The published tokens alone would do for a long run, but they grow in jumps of
 up to one round of every worker, and in a short run the whole decay may fall within one such jump.
 
-A guest's round counts as published once an aggregate has it, because a sealer may never use it. The estimate can
+A guest's round counts as published once an aggregate has it, because it may be rejected. The estimate can
 therefore lag behind by the updates that wait for an aggregate.
 """
 

@@ -303,7 +303,7 @@ def _explain_rise(loss: float, records: RecordSet, best: _BestLoss, own_id: byte
 
 
 def _read_newest(records: RecordSet, counts: Counter[bytes]) -> list[Update]:
-    """Return the last `counts[key]` updates of each key, or their aggregates, newest first and as far as they are recent."""
+    """Return the last `counts[key]` updates of each key, or their aggregates, newest first, if they are recent."""
     remaining = counts.copy()
     updates = []
     with contextlib.suppress(StoreError):  # A competing manifest may have replaced this history on disk.

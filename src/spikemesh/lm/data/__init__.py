@@ -8,7 +8,7 @@
     pieces     caches decoded pieces on disk
     corpus     reads a sample of a dataset into memory, or streams all of it for scoring
     stream     shuffles and mixes the pieces for one worker, and prefetches the next one
-    random_text  draws sequences from secret places, on which a sealer screens updates
+    random_text  draws sequences from secret places, on which an aggregator screens updates
     estimate   predicts a worker's traffic and cache from a listing, for the planner
     batches    encodes text, which `documents` reads on demand
 

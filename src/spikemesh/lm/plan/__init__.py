@@ -1,1 +1,1 @@
-"""Estimate the memory, disk space, traffic and time of a model, a worker, a sealer and a whole run."""
+"""Estimate the memory, disk space, traffic and time of a model, a worker, an aggregator and a whole run."""

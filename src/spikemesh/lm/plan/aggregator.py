@@ -1,7 +1,7 @@
-"""Estimate what aggregation asks of each sealer of a public run, and how many guests the sealers carry.
+"""Estimate the costs of each aggregator of a public run, and how many guests they carry together.
 
-In each round, a sealer downloads one update from each of its guests, screens them on its device, adds them up on its
-CPU and publishes one aggregate. It is assumed to have the same device as a guest, and not to train.
+In each round, an aggregator downloads one update from each of its guests, screens them on its device, adds them up on
+its CPU and publishes one aggregate. It is assumed to have the same device as a guest, and not to train.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ MATRIX_COPIES = 5
 COPY_BYTES_PER_S = 2e9
 """The speed at which weights and gradients move between main memory and a GPU, one tile at a time."""
 DEVICE_COPIES = 5
-"""A cohort loads the weights for a gradient and for three losses, and reads the gradient."""
+"""For each cohort, an aggregator loads the weights for a gradient and for three losses, and reads the gradient."""
 FORWARD_SHARE = 1 / 3
 """The time of a forward pass, relative to that of a training step."""
 
@@ -39,17 +39,17 @@ RELAYED_SHARE = 0.1
 
 
 class AggregatorPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """The costs of one sealer.
+    """The costs of one aggregator.
 
     Attributes:
-        num_sealers: The number of sealers for which these figures hold.
+        num_aggregators: The number of aggregators for which these figures hold.
         num_slots: The number of guests that they carry together. Further guests wait, and are not in these figures.
-        num_slots_with_member: The same if one member, such as a sealer, trains and publishes its own updates.
-        round_s: The length of a round, in which each guest sends one update and each sealer publishes one aggregate.
-        is_stretched: Whether rounds are longer than the run's setting, because the sealer needs that long.
+        num_slots_with_member: The same if one member, such as an aggregator, trains and publishes its own updates.
+        round_s: The length of a round, in which each guest sends one update and each aggregator publishes their sum.
+        is_stretched: Whether rounds are longer than the run's setting, because the aggregator needs that long.
         cohort_updates: The number of guests' updates in an aggregate.
         loads: The used share of each direction of its link. If one exceeds 1, the guests spend time waiting.
-        time_share: The share of its time that a sealer spends on aggregation.
+        time_share: The share of its time that it spends on screening and combining updates.
         upload_bytes_per_s: The least that it must upload.
         max_upload_bytes_per_s: The most that it uploads. It serves guests whenever its connection has room.
         relay_bytes_per_s: What a relay receives, and sends again, for the whole run.
@@ -58,7 +58,7 @@ class AggregatorPlan(msgspec.Struct, frozen=True, kw_only=True):
         scratch_bytes: The disk space that it needs besides that of any node which does not train.
     """
 
-    num_sealers: int
+    num_aggregators: int
     num_slots: int
     num_slots_with_member: int
     round_s: float
@@ -82,36 +82,36 @@ class AggregatorPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plan_aggregator(
-    preset: Preset, num_sealers: int, *, num_guests: int, tokens_per_s: float, link: Link
+    preset: Preset, num_aggregators: int, *, num_guests: int, tokens_per_s: float, link: Link
 ) -> AggregatorPlan:
-    """Estimate the costs of one of `num_sealers`, whose device trains at `tokens_per_s`."""
+    """Estimate the costs of one of `num_aggregators`, whose device trains at `tokens_per_s`."""
     footprint = estimate_footprint(preset)
     num_parameters = footprint.num_parameters
-    set_round_s = preset.outer.round_s or compute_default_round_s(num_parameters, num_sealers)
-    traffic = AggregatorTraffic(num_coordinates=num_parameters, num_sealers=num_sealers, round_s=set_round_s)
+    set_round_s = preset.outer.round_s or compute_default_round_s(num_parameters, num_aggregators)
+    traffic = AggregatorTraffic(num_coordinates=num_parameters, num_sealers=num_aggregators, round_s=set_round_s)
     member_bytes = footprint.update_bytes * set_round_s * tokens_per_s / preset.train.round_tokens
-    num_slots_with_member = num_sealers * replace(traffic, member_bytes=member_bytes).count_slots(link)
-    num_slots = num_sealers * traffic.count_slots(link)
+    num_slots_with_member = num_aggregators * replace(traffic, member_bytes=member_bytes).count_slots(link)
+    num_slots = num_aggregators * traffic.count_slots(link)
     num_taken_slots = min(num_guests, num_slots)
-    cohort_updates = math.ceil(num_taken_slots / num_sealers)
+    cohort_updates = math.ceil(num_taken_slots / num_aggregators)
 
-    busy_s = estimate_host_s(num_parameters, cohort_updates, num_sealers) + estimate_device_s(preset, tokens_per_s)
+    busy_s = estimate_host_s(num_parameters, cohort_updates, num_aggregators) + estimate_device_s(preset, tokens_per_s)
     round_s = max(set_round_s, busy_s / CLOSING_SHARE)
     traffic = replace(traffic, round_s=round_s)
     loads = traffic.compute_loads(link, cohort_updates)
     interval_s = round_s * max(1.0, *loads.values())
 
     download_bytes, upload_bytes = traffic.estimate_bytes(cohort_updates)
-    aggregate_bytes = footprint.as_aggregate(num_sealers).update_bytes
-    all_copies_bytes = (1 + PROTOCOL_OVERHEAD) * (num_taken_slots + num_sealers - 1) * aggregate_bytes
+    aggregate_bytes = footprint.as_aggregate(num_aggregators).update_bytes
+    all_copies_bytes = (1 + PROTOCOL_OVERHEAD) * (num_taken_slots + num_aggregators - 1) * aggregate_bytes
     max_upload_bytes = min(max(upload_bytes, all_copies_bytes), interval_s * link.upload_mbit * 1e6 / 8)
-    guest_bytes = (1 + PROTOCOL_OVERHEAD) * num_sealers * aggregate_bytes
-    run_bytes = num_taken_slots * guest_bytes + num_sealers * download_bytes
+    guest_bytes = (1 + PROTOCOL_OVERHEAD) * num_aggregators * aggregate_bytes
+    run_bytes = num_taken_slots * guest_bytes + num_aggregators * download_bytes
 
     smallest = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=preset.family.has_checkpointing)
     scoring_bytes = estimate_scoring_bytes(preset.family, preset.train)
     return AggregatorPlan(
-        num_sealers=num_sealers,
+        num_aggregators=num_aggregators,
         num_slots=num_slots,
         num_slots_with_member=num_slots_with_member,
         round_s=round_s,
@@ -126,20 +126,20 @@ def plan_aggregator(
         relay_bytes_per_s=RELAYED_SHARE * run_bytes / interval_s,
         device_bytes=estimate_screening_bytes(preset.family, preset.train, smallest),
         host_bytes=PROCESS_BYTES + estimate_aggregation_memory_bytes(preset) + scoring_bytes,
-        scratch_bytes=footprint.estimate_aggregation_bytes(cohort_updates, num_sealers),
+        scratch_bytes=footprint.estimate_aggregation_bytes(cohort_updates, num_aggregators),
     )
 
 
 def estimate_aggregation_memory_bytes(preset: Preset) -> int:
-    """Estimate the main memory for aggregation, in addition to the process. The cohort and the outer state are on disk."""
+    """Estimate the additional main memory for combining updates. The cohort and the outer state are on disk."""
     largest_matrix = max(math.prod(spec.shape[-2:]) for spec in preset.family.tensors)
     return estimate_host_bytes(preset.family.num_parameters) + MATRIX_COPIES * WEIGHT_BYTES * largest_matrix
 
 
-def estimate_host_s(num_parameters: int, cohort_updates: int, num_sealers: int) -> float:
-    """Estimate a sealer's CPU time in one round, in which it closes a cohort and merges an aggregate of each sealer."""
+def estimate_host_s(num_parameters: int, cohort_updates: int, num_aggregators: int) -> float:
+    """Estimate an aggregator's CPU time in one round, in which it closes a cohort and merges everyone's aggregates."""
     closing_s = CLOSE_S_PER_PARAMETER + CLOSE_S_PER_VALUE * cohort_updates
-    return num_parameters * (closing_s + num_sealers * AGGREGATE_S_PER_PARAMETER)
+    return num_parameters * (closing_s + num_aggregators * AGGREGATE_S_PER_PARAMETER)
 
 
 def estimate_device_s(preset: Preset, tokens_per_s: float) -> float:

@@ -6,7 +6,7 @@ workers, while its training time hardly does. The three work in parallel, so the
 All workers are assumed to be alike and always online.
 
 In a public run the workers are guests, and a round lasts a set time. In it, a guest sends one update, and downloads and
-merges one aggregate of each sealer, whatever the number of guests. `sealer.py` estimates the sealers' side.
+merges one aggregate per aggregator, whatever the number of guests. `aggregator.py` estimates what those nodes need.
 
 A plan counts tokens, which is not the same as progress. `speedups.py` has what is known about that.
 
@@ -81,9 +81,9 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         tokens_per_s: Each worker's measured training speed. None uses a rule of thumb.
         keep_gb: Each node's disk budget for updates.
         restore_gb: Each node's disk budget for restore points, which are copies of older models.
-        is_public: Whether the workers are guests, whose updates the sealers aggregate.
-        num_sealers: The number of sealers of a public run.
-        link: The connection of each sealer.
+        is_public: Whether the workers are guests, whose updates the aggregators combine.
+        num_aggregators: The number of aggregators of a public run.
+        link: The connection of each aggregator.
     """
 
     num_workers: int
@@ -93,7 +93,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     keep_gb: float = NodeConfig().keep_gb
     restore_gb: float = 0.0
     is_public: bool = False
-    num_sealers: int = 1
+    num_aggregators: int = 1
     link: Link = HOME_LINK
 
 
@@ -175,10 +175,10 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     repeated_fraction: float | None
     """The expected fraction of that text which some worker has read before. None if the dataset is unknown."""
     timing: Timing
-    sealers: AggregatorPlan | None
-    """The costs of each sealer of a public run."""
+    aggregator: AggregatorPlan | None
+    """The costs of each aggregator of a public run."""
     num_waiting: int
-    """The number of guests beyond the sealers' slots."""
+    """The number of guests beyond the aggregators' slots."""
     inputs: tuple[Input, ...]
 
 
@@ -215,16 +215,16 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     speed = _find_speed(preset, scenario)
     each_round = _Round(config.round_tokens, footprint, num_workers, num_workers - 1)
     update_bytes = footprint.update_bytes
-    sealers = None
+    aggregator = None
     num_waiting = 0
     if scenario.is_public:
-        sealers = plan_aggregator(
-            preset, scenario.num_sealers, num_guests=num_workers, tokens_per_s=speed.value, link=scenario.link
+        aggregator = plan_aggregator(
+            preset, scenario.num_aggregators, num_guests=num_workers, tokens_per_s=speed.value, link=scenario.link
         )
-        num_waiting = max(0, num_workers - sealers.num_slots)
+        num_waiting = max(0, num_workers - aggregator.num_slots)
         num_workers -= num_waiting
         scenario = msgspec.structs.replace(scenario, num_workers=num_workers)
-        each_round = _plan_guest_round(preset, sealers, num_guests=num_workers, tokens_per_s=speed.value)
+        each_round = _plan_guest_round(preset, aggregator, num_guests=num_workers, tokens_per_s=speed.value)
         update_bytes = footprint.guest_update_bytes
     round_tokens = each_round.num_tokens
     num_updates = math.ceil(config.budget_tokens / round_tokens)
@@ -277,26 +277,26 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         text_bytes=text_bytes,
         repeated_fraction=None if dataset is None else dataset.estimate_repeated_fraction(text_bytes, num_workers),
         timing=timing,
-        sealers=sealers,
+        aggregator=aggregator,
         num_waiting=num_waiting,
         inputs=(speed, token_size, *_list_dataset_inputs(dataset), *_list_other_inputs(scenario, update_bytes)),
     )
 
 
-def _plan_guest_round(preset: Preset, sealers: AggregatorPlan, *, num_guests: int, tokens_per_s: float) -> _Round:
+def _plan_guest_round(preset: Preset, aggregator: AggregatorPlan, *, num_guests: int, tokens_per_s: float) -> _Round:
     """Estimate a guest's round, in which it trains on as many tokens as it can and may."""
-    aggregate = estimate_footprint(preset).as_aggregate(sealers.num_sealers)
-    num_aggregates = min(sealers.num_sealers, num_guests)  # A sealer without guests publishes nothing.
-    steps_s = sealers.round_s - _estimate_copying_s(aggregate.num_parameters, num_aggregates)
+    aggregate = estimate_footprint(preset).as_aggregate(aggregator.num_aggregators)
+    num_aggregates = min(aggregator.num_aggregators, num_guests)  # An aggregator without guests publishes nothing.
+    steps_s = aggregator.round_s - _estimate_copying_s(aggregate.num_parameters, num_aggregates)
     possible_tokens = math.ceil(steps_s * tokens_per_s)
     max_tokens = compute_max_update_tokens(
         aggregate.num_parameters,
-        round_s=sealers.round_s,
+        round_s=aggregator.round_s,
         budget_tokens=preset.train.budget_tokens,
         round_tokens=preset.train.round_tokens,
     )
     num_tokens = min(possible_tokens, max_tokens)
-    round_s = sealers.slowdown * sealers.round_s
+    round_s = aggregator.slowdown * aggregator.round_s
     return _Round(
         num_tokens, aggregate, num_aggregates, num_aggregates, round_s, is_capped=num_tokens < possible_tokens
     )
@@ -365,7 +365,7 @@ def _estimate_timing(
     }
     max_workers: dict[Resource, int] = {}
     if each_round.fixed_s is not None:
-        # A guest that cannot keep up with the aggregates pauses, and a sealer without updates publishes nothing.
+        # A guest that cannot keep up with the aggregates pauses, and an empty cohort gives no aggregate.
         round_s = max(each_round.fixed_s, busy_s["network"], busy_s["merging"])
         busy_s["training"] = steps_s + _estimate_copying_s(num_parameters, each_round.num_received)
     else:

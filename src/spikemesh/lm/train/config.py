@@ -22,11 +22,11 @@ MAX_BATCH_TOKENS = 1 << 22
 MAX_INNER_STEPS = 1 << 16
 
 MIN_SCREENING_TOKENS = 3072
-"""A sealer on a CPU screens updates on this much text, about 8 kB. That suffices to tell most updates from noise."""
+"""On a CPU, updates are screened on this much text, about 8 kB. That suffices to tell most of them from noise."""
 MIN_SCREENING_SEQUENCES = 8
-"""A sealer estimates the noise of a loss from the differences between sequences, so it needs several."""
+"""An aggregator estimates the noise of a loss from the differences between sequences, so it needs several."""
 SCREENING_ROUND_SHARE = 1 / 32
-"""A sealer on a GPU screens on this share of a round's tokens, which makes a large model's scores far less noisy."""
+"""On a GPU, they are screened on this share of a round's tokens, which makes a large model's scores far less noisy."""
 
 CHANGE_PER_STEP = 0.85
 """A round's steps add up like a random walk whose steps have about this size, relative to the learning rate."""
@@ -115,7 +115,7 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         return self.num_updates * self.inner_steps
 
     def count_screening_sequences(self, *, on_cpu: bool) -> int:
-        """Return the number of sequences in a sample on which a sealer screens its guests' updates."""
+        """Return the number of sequences in a sample on which an aggregator screens its guests' updates."""
         num_tokens: float = MIN_SCREENING_TOKENS
         if not on_cpu:
             num_tokens = max(num_tokens, SCREENING_ROUND_SHARE * self.round_tokens)

@@ -35,7 +35,7 @@ from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
 SHARED_SCREENING_FRACTION = 1 / 3
-"""A sealer that also trains takes at most this part of its device's memory for screening guests' updates."""
+"""An aggregator that also trains takes at most this part of its device's memory for screening guests' updates."""
 CPU_SCREENING_PASS_TOKENS = 1024
 """More tokens at once are hardly faster on a CPU, and take main memory that the node needs for other work."""
 MAX_TIMED_SEQUENCES = 64
@@ -125,7 +125,7 @@ def plan_training(
     else:  # Training fits on the GPU, but the node does not fit in main memory.
         needs = f"{format_bytes(node_bytes)} of memory, but only {format_bytes(free_main_bytes)} is available"
     if scores_model:
-        hint += " This node is a sealer, so it also scores a copy of the model in main memory."
+        hint += " This node also scores the validation set, on a copy of the model in main memory."
     if is_worker:
         hint += " A node that only forwards updates (--no-train) needs less."
     raise InsufficientMemory(
@@ -138,7 +138,7 @@ def plan_training(
 def plan_screening(
     family: Family, train_config: TrainConfig, *, device: str, precision: str, is_training: bool
 ) -> DevicePlan:
-    """Choose the fastest plan with which a sealer can compute a gradient on its own copy of the model.
+    """Choose the fastest plan with which an aggregator can compute a gradient on its own copy of the model.
 
     Args:
         is_training: Whether a trainer in this process uses the device too. `plan_training` has the other arguments.
@@ -172,7 +172,7 @@ def plan_screening(
     if is_training:
         hint = "Start this node without training (--no-train), so that it can use the whole device for screening."
     raise InsufficientMemory(
-        f"a sealer of this public run needs about {format_bytes(needed_bytes)} of memory on its device ({device}) to "
+        f"an aggregator of this run needs about {format_bytes(needed_bytes)} of memory on its device ({device}) to "
         f"screen guests' updates, but only {format_bytes(int(max_bytes))} is available for that.",
         hint=hint,
     )
@@ -288,7 +288,8 @@ def _has_device(name: str) -> bool:
 def _can_compute(device: str) -> bool:
     """Try one operation. A GPU can be available although this build of torch has no kernels for it.
 
-    It is tried once per process, because a sealer asks again while it trains, and two threads cannot use an Apple GPU.
+    It is tried once per process, because an aggregator asks again while it trains, and two threads cannot use an Apple
+    GPU.
     """
     try:
         return bool(torch.ones(2, device=device).sum() == 2)

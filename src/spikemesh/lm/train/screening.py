@@ -1,4 +1,4 @@
-"""Compute the gradient and the losses with which a sealer screens its guests' updates.
+"""Compute the gradient and the losses with which an aggregator screens its guests' updates.
 
 Shape letters: A is the number of trainable parameters, S the number of sequences in a sample, and L their length.
 """
@@ -44,7 +44,7 @@ class Screener:
 
     @cached_property
     def _model(self) -> DeviceModel:
-        """The model is built on first use, because a sealer may never have a guest."""
+        """The model is built on first use, because an aggregator may never have a guest."""
         with explain_out_of_memory():
             return DeviceModel(self._family, build_module(self._family), self._plan)
 
@@ -67,7 +67,7 @@ class Screener:
             return ParameterVector({name: _get_gradient(values) for name, values in model.module.named_parameters()})
         finally:
             model.module.zero_grad()
-            # The next batch may close in another thread, which cannot reuse what the heap of this one keeps.
+            # The next cohort may close in another thread, which cannot reuse what the heap of this one keeps.
             release_freed_memory()
 
     def compare_losses(self, thetas: Sequence[Vector]) -> list[Losses]:

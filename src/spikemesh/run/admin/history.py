@@ -34,7 +34,7 @@ from spikemesh.utils.progress import SILENT, Progress
 
 MIN_PREFIX_DIGITS = 4
 
-MemberRole = Literal["sealer", "member", "guest", "banned", "revoked"]
+MemberRole = Literal["sealer", "aggregator", "member", "guest", "banned", "revoked"]
 Standing = Literal["established", "new", "no longer established"]
 
 
@@ -43,20 +43,20 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         id: The update's id as 64 hex digits. Commands accept the first few digits.
-        worker: The key of the node that trained the update, or of the sealer if the update is an aggregate.
+        worker: The key of the node that trained the update, or of the aggregator that published it.
         name: That node's display name, which it chose itself.
         invite: The name of that node's invite, or "" if it has none.
         guests: If the update is an aggregate, the guests whose updates it adds up. Otherwise None.
         state: "merged" if the update is part of the model, and otherwise "retracted" or "rolled back".
         time_s: Unix time of signing, by the signer's clock.
-        round: The worker's training round, by its own count, or the number of a sealer's aggregate.
+        round: The worker's training round, by its own count, or for an aggregate its number.
         weight: The factor by which the update's delta is multiplied. After a partition, it includes the share of the
             update's branch.
         share: That share, from 0 to 1. With 0, the update's side of a partition has lost, and it does not count.
         num_bytes: The size of the delta.
         num_tokens: The number of tokens that the worker reports having trained on.
         loss_change_nats: The held-out loss with this update minus the loss without it, if known.
-        loss_source: Who measured the change: the "worker", who may lie, a "sealer", or "this node" just now.
+        loss_source: Who measured the change: the "worker", who may lie, an "aggregator", or "this node" just now.
         loss_nats: The evaluation loss just after this update, if this node has measured it.
     """
 
@@ -73,7 +73,7 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
     num_bytes: int
     num_tokens: int
     loss_change_nats: float | None
-    loss_source: Literal["worker", "sealer", "this node"] | None
+    loss_source: Literal["worker", "aggregator", "this node"] | None
     loss_nats: float | None = None
 
 
@@ -84,7 +84,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         key: The node's public key as 64 hex digits. Commands accept the first few digits.
         name: The node's display name, which it chose itself.
         invite: The name of the invite that it last used, or "".
-        role: "sealer", "member", "guest", "banned", or "revoked" if its invite is revoked.
+        role: "sealer" (in a public run "aggregator"), "member", "guest", "banned", or "revoked" if its invite is
+            revoked.
         num_updates: The number of its updates that are part of the model, including those in aggregates.
         num_tokens: The number of tokens that it reports for these updates.
         num_removed: The number of its updates that were retracted or rolled back.
@@ -153,7 +154,7 @@ def _describe_member(records: RecordSet, key: bytes, *, was_established: bool) -
     last = records.get_latest(key)
     if last is None and tallies:  # All of its updates were removed.
         last = tallies[0].latest
-    signed = last or records.get_latest(derive_aggregate_key(key))  # A sealer that does not train has only aggregates.
+    signed = last or records.get_latest(derive_aggregate_key(key))  # Not every aggregator trains.
     credit = records.count_credit(key)
     entry = None if last is None else last.find_entry(key)
     return Member(
@@ -181,7 +182,7 @@ def _find_role(roster: Roster, key: bytes, last: Update | None) -> MemberRole:
     if key in roster.banned:
         return "banned"
     if key in roster.sealers:
-        return "sealer"
+        return roster.genesis.sealer_title.noun
     if roster.is_member(key, None if last is None else last.proof):
         return "member"
     if last is not None and last.aggregate is not None:
@@ -235,13 +236,13 @@ def read_log(
 
 def _describe_update(roster: Roster, record: Record, removal: RemovalReason | None) -> LogEntry:
     body = record.body
-    loss_source: Literal["worker", "sealer"] | None
+    loss_source: Literal["worker", "aggregator"] | None
     if body.loss_change is None:
         loss_source = None
     elif body.aggregate is None:
         loss_source = "worker"
-    else:  # The sealer has measured the change before it published the aggregate.
-        loss_source = "sealer"
+    else:  # An aggregator measures the change before it publishes.
+        loss_source = "aggregator"
     return LogEntry(
         id=record.id.hex(),
         worker=body.signer.hex(),

@@ -17,17 +17,16 @@ from spikemesh.notices import Notice
 from spikemesh.run.monitor.steering import iter_changes
 from spikemesh.swarm.crdt import Record, RecordSet, Update
 from spikemesh.swarm.crdt.credit import add_up_credit
+from spikemesh.swarm.crdt.titles import SealerTitle, get_sealer_title
 
-Risk = Literal[
-    "outdated", "unseen members", "later training", "aggregated work", "higher costs", "higher rate", "dataset"
-]
+Risk = Literal["outdated", "unseen members", "later training", "guests' work", "higher costs", "higher rate", "dataset"]
 
 MAX_SAFE_RATE_FACTOR = 4.0
 """A steeper rise of the learning rate is more often a typo than intended."""
 
 
 class GuestWork(msgspec.Struct, frozen=True, kw_only=True):
-    """What one guest has contributed to one or more aggregates, which are the sums that sealers publish for their guests.
+    """What one guest has contributed to one or more aggregates.
 
     Attributes:
         key: The guest's public key as 64 hex digits.
@@ -46,6 +45,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """What a command did or, in a preview, would do.
 
     Attributes:
+        is_public: Whether the run is public. Its sealers are then its aggregators.
         is_signed: Whether a decision or a manifest was signed. It is False for a preview.
         is_delivered: Whether another member's node or a bucket has this node's decisions and manifest.
         has_reset: Whether the decision has a history reset, which replaces the manifest of every node.
@@ -77,8 +77,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         kept_keys: The keys that stay members although it revoked their invite.
         sealers: The keys of all sealers afterward.
         unseen_sealers: Those of them, except the founder, that have never published. Their invites are unknown.
-        unknown_sealers: Those of these that have no aggregate either, and are not this node or a member among its
-            peers.
+        unknown_sealers: Those of these that have not signed an aggregate either, and are not this node or a member
+            among its peers.
         added_sealers: The sealers that it named.
         removed_sealers: The sealers that it removed.
         removes_own_sealer: Whether this node is one of them.
@@ -94,6 +94,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         ticket: The ticket of a new invite. It is a secret.
     """
 
+    is_public: bool = False
     is_signed: bool = False
     is_delivered: bool = False
     has_reset: bool = False
@@ -138,6 +139,11 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     ticket: str | None = None
 
     @property
+    def sealer_title(self) -> SealerTitle:
+        """What this run's users call its sealers."""
+        return get_sealer_title(is_public=self.is_public)
+
+    @property
     def may_be_outdated(self) -> bool:
         """Whether this node is behind, has reached nobody, or has reached none of the other sealers."""
         lacks_sealer = self.num_other_sealers > 0 and self.num_reached_sealers == 0
@@ -146,6 +152,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def risks(self) -> dict[Risk, str]:
         """What the command may cost honest workers besides what it is meant to remove, each with a sentence."""
+        title = self.sealer_title
         risks: dict[Risk, str] = {}
         if self.may_be_outdated and (self.has_reset or self.revoked_invites):
             risks["outdated"] = f"{self._explain_outdated()}, so this node may be out of date"
@@ -153,7 +160,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             risks["unseen members"] = (
                 "whoever has a ticket with the revoked invite and is not listed as staying loses membership, even if "
                 "this node has never heard of them. Whatever they and the banned keys have trained is discarded, "
-                "unless this node or a sealer already has it"
+                f"unless this node or {title.with_article} already has it"
             )
         if self.is_rollback:
             risks["later training"] = (
@@ -162,10 +169,10 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             )
         elif self.has_reset and self.may_be_outdated:
             risks["later training"] = (
-                "training that this node has not seen may be discarded, if no other sealer can seal it again"
+                f"training that this node has not seen may be discarded, if no other {title.noun} can seal it again"
             )
         if not self.is_rollback and any(guest.key not in self.excluded_keys for guest in self.removed_guests):
-            risks["aggregated work"] = (
+            risks["guests' work"] = (
                 "an aggregate can only be removed as a whole, so every guest in it loses that work and its credit"
             )
         if self.rate_factor > MAX_SAFE_RATE_FACTOR:
@@ -182,7 +189,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     def _explain_outdated(self) -> str:
         if self.is_behind:
             return "catching up has not finished (`spikemesh admin sync FOLDER` waits longer)"
-        return "no other sealer responded" if self.num_other_sealers else "no other member responded"
+        return f"no other {self.sealer_title.noun} responded" if self.num_other_sealers else "no other member responded"
 
 
 def compare(before: RecordSet, after: RecordSet) -> Outcome:
@@ -203,6 +210,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
     founder = set(new.decisions[after.manifest.body.run_id].body.sealers)
     without_decision = RecordSet(old, after.manifest, after.tail)
     return Outcome(
+        is_public=new.genesis.is_public,
         has_reset=after.manifest.body.reset != before.manifest.body.reset,
         is_rollback=after.manifest.body.rollback_id != before.manifest.body.rollback_id,
         num_decisions=len(new.decisions) - 1,  # Nobody signed the first decision, which names the founder.
@@ -231,7 +239,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
 def list_guest_work(updates: Sequence[Update]) -> tuple[GuestWork, ...]:
     """Return what each guest has contributed to the aggregates among `updates`, those with the most tokens first."""
     aggregates = [update for update in updates if update.aggregate is not None]
-    names = {entry.key: entry.name for aggregate in aggregates for entry in aggregate.aggregate or ()}
+    names = {entry.key: entry.name for update in aggregates for entry in update.aggregate or ()}
     guests = (
         GuestWork(key=key.hex(), name=names[key], num_updates=credit.num_updates, num_tokens=credit.num_tokens)
         for key, credit in add_up_credit(aggregates).items()

@@ -155,14 +155,14 @@ def add_context(outcome: Outcome, command: Command, reply: Reply) -> Outcome:
     """Add where the command returns to, whom the node has reached, and what it knew about the sum."""
     wrong = reply.sum_check.wrong
     own_key = reply.peers[0].id.hex()
-    other_aggregators = set(outcome.sealers) - {own_key}
+    other_sealers = set(outcome.sealers) - {own_key}
     # A peer that the command throws out may have hidden what it knows.
     reached = {key.hex() for key in reply.reached_members}.difference(outcome.excluded_keys, outcome.removed_sealers)
     return replace(
         outcome,
         num_reached=reply.outcome.num_reached,
-        num_other_sealers=len(other_aggregators),
-        num_reached_sealers=len(reached & other_aggregators),
+        num_other_sealers=len(other_sealers),
+        num_reached_sealers=len(reached & other_sealers),
         num_reached_members=len(reached) + reply.num_reached_buckets,
         is_behind=reply.is_behind,
         removes_own_sealer=own_key in outcome.removed_sealers,

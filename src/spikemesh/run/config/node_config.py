@@ -88,7 +88,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     bucket: Annotated[tuple[str, ...], Meta(description="shared folders or URLs to exchange updates through")] = ()
     relay: Annotated[str, Meta(description="public (the default), none, or URLs separated by commas")] = ""
     max_mbit: Annotated[float, Meta(description="upload limit in Mbit/s; 0 is unlimited", ge=0)] = 0.0
-    link: Annotated[str, Meta(description="a sealer's Mbit/s; default: 100/20, more without relays")] = ""
+    link: Annotated[str, Meta(description="an aggregator's Mbit/s; default: 100/20, more without relays")] = ""
     name: Annotated[str, Meta(description="name that other volunteers see")] = ""
     keep_gb: Annotated[float, Meta(description="disk budget for updates, in GB", ge=0, le=MAX_KEEP_GB)] = 4.0
     restore_gb: Annotated[float, Meta(description="disk budget for restore points, in GB", ge=0, le=MAX_KEEP_GB)] = 6.0
@@ -117,7 +117,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
         return self.with_options({"bucket": ticket.buckets, "relay": own_relay or ticket.relays})
 
     def choose_link(self, *, has_relays: bool) -> Link:
-        """Return the speeds that a sealer assumes. One that needs no relay is a server, or in its guests' network."""
+        """Return the speeds that an aggregator assumes. One without a relay is a server, or in its guests' network."""
         link = HOME_LINK if has_relays else FAST_LINK
         if self.link:
             link = parse_link(self.link)

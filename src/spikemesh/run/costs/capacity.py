@@ -7,7 +7,7 @@ At its peak, the folder has
 
     initial weights + (sealed + live copies) * snapshot + merged weights + 2 * training state + updates in the budget
 
-A sealer of a public run also has temporary files for its guests' updates and its remainder (`check_aggregation`).
+An aggregator also has temporary files for its guests' updates and its remainder (`check_aggregation`).
 `check_new_run` and `check_join` compare that with the free space before a node starts. What training itself needs
 depends on the model, so the caller passes those sizes. The coefficients are compared with real processes by
 `python -m benchmarks billion`.
@@ -53,7 +53,7 @@ LIVE_COPIES = 2
 STATE_COPIES = 2
 """A worker deletes its old training state only after it has saved the new one."""
 AGGREGATION_COPIES = 2
-"""While a sealer closes a cohort of guests' updates, it collects the next cohort."""
+"""While an aggregator closes a cohort of guests' updates, it collects the next cohort."""
 DOWNLOAD_COPIES = 3
 """While the initial weights are downloaded, the disk holds their parts, the assembled file and the stored blob."""
 
@@ -65,8 +65,8 @@ MAX_HOST_BYTES = 220_000_000
 MIRROR_COPIES = 2
 """A GPU worker has two copies in main memory: the weights being published, and the changes that the model lacks."""
 
-TYPICAL_SEALERS = 3
-"""A new node does not know how many sealers a public run has. That sets the size of an aggregate."""
+TYPICAL_AGGREGATORS = 3
+"""A new node does not know how many aggregators a public run has. That sets the size of an aggregate."""
 
 DATA_FOLDERS = "blobs", "pieces", "optimizer", FOLDER_NAME
 """The parts of a node's folder that grow with the model."""
@@ -107,9 +107,9 @@ class Footprint:
         """The size of a guest's update, which has the sign of every change. A guest with a slow uplink sends less."""
         return Selection().count_bytes(self.num_parameters)
 
-    def as_aggregate(self, num_sealers: int) -> Footprint:
-        """Return the footprint in a public run, whose nodes store and send the aggregates of `num_sealers` as updates."""
-        return replace(self, topk_fraction=compute_aggregate_fraction(num_sealers))
+    def as_aggregate(self, num_aggregators: int) -> Footprint:
+        """Return the footprint in a public run, whose nodes store and send aggregates instead of updates."""
+        return replace(self, topk_fraction=compute_aggregate_fraction(num_aggregators))
 
     def get_budget_bytes(self, keep_gb: float) -> int:
         """Return the total size of the updates that a node with the option `keep-gb` stores."""
@@ -127,12 +127,12 @@ class Footprint:
         return round(budget.max_points * (self.estimate_snapshot_bytes(num_updates) + records_bytes))
 
     def estimate_aggregation_bytes(
-        self, cohort_updates: int = MAX_AGGREGATE_ENTRIES, num_sealers: int = TYPICAL_SEALERS
+        self, cohort_updates: int = MAX_AGGREGATE_ENTRIES, num_aggregators: int = TYPICAL_AGGREGATORS
     ) -> int:
-        """Estimate the peak size of the temporary files with which a sealer aggregates cohorts of this many updates."""
+        """Estimate the peak size of the temporary files that an aggregator needs for cohorts of this many updates."""
         vectors_bytes = SCRATCH_BYTES_PER_PARAMETER * self.num_parameters
         cohorts_bytes = AGGREGATION_COPIES * cohort_updates * self.guest_update_bytes
-        return vectors_bytes + cohorts_bytes + self.as_aggregate(num_sealers).update_bytes
+        return vectors_bytes + cohorts_bytes + self.as_aggregate(num_aggregators).update_bytes
 
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
         """Estimate the peak size of the node's folder, without restore points. Updates count only with `keep_gb`."""
@@ -220,7 +220,7 @@ def read_footprint(genesis: Genesis, state_bytes: int | None = None) -> Footprin
     """Return the footprint of a node of this run. `state_bytes` is None if it does not train."""
     settings = read_update_settings(genesis)
     footprint = Footprint(genesis.num_coordinates, settings.topk_fraction, state_bytes)
-    return footprint.as_aggregate(TYPICAL_SEALERS) if genesis.is_public else footprint
+    return footprint.as_aggregate(TYPICAL_AGGREGATORS) if genesis.is_public else footprint
 
 
 def check_join(
@@ -253,13 +253,13 @@ def check_join(
 
 
 def check_aggregation(folder: Path, genesis: Genesis, *, config: NodeConfig) -> Notice | None:
-    """Return a warning if the disk of a public run's sealer could not also hold full cohorts of guests' updates."""
+    """Return a warning if the disk of an aggregator could not also hold full cohorts of guests' updates."""
     footprint = read_footprint(genesis)
     needed_bytes = footprint.estimate_folder_bytes(keep_gb=config.keep_gb) + footprint.estimate_aggregation_bytes()
     usable_bytes = _get_usable_bytes(folder)
     if needed_bytes <= usable_bytes:
         return None
-    text = _describe_shortage("warning: with many guests, this sealer needs", needed_bytes, folder, usable_bytes)
+    text = _describe_shortage("warning: with many guests, this aggregator needs", needed_bytes, folder, usable_bytes)
     return Notice.warning(Code.DISK_TOO_SMALL_FOR_SWARM, text, needed_bytes=needed_bytes, usable_bytes=usable_bytes)
 
 

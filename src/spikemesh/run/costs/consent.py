@@ -66,7 +66,7 @@ class Consent:
             return None
         is_stranger = current.genesis.is_public and node.context.proof is None
         if is_stranger and node.id in current.sealers - accepted.sealers:
-            change = "named this node as a sealer, which can need many times the traffic of a guest"
+            change = "named this node as an aggregator, which can need many times the traffic of a guest"
         elif excess := self._estimate_costs(current).describe_excess(self._estimate_costs(accepted)):
             change = f"changed the run, which raises {excess}"
         else:

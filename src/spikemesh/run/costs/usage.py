@@ -2,7 +2,7 @@
 
 The sizes come from `capacity`. The traffic also depends on how fast the workers train and on how many there are, which
 a new node does not know. So the statement names the speed that it assumes, and gives a private run's traffic for each
-worker. In a public run, each sealer publishes one aggregate per round, however many guests there are.
+worker. In a public run, each aggregator publishes one aggregate per round, however many guests there are.
 
 No figure depends on the budget, so the admin can extend a run without asking anybody (see `consent`).
 """
@@ -119,10 +119,10 @@ def estimate_costs(roster: Roster, config: NodeConfig, training: TrainingUsage |
 
     upload_bytes = GOSSIP_BYTES_PER_DAY
     if genesis.is_public:
-        num_sealers = max(1, len(roster.sealers))
-        num_aggregates = num_sealers * DAY_S / compute_round_s(roster)
+        num_aggregators = max(1, len(roster.sealers))
+        num_aggregates = num_aggregators * DAY_S / compute_round_s(roster)
         upload_bytes += round(
-            (1 + PROTOCOL_OVERHEAD) * num_aggregates * footprint.as_aggregate(num_sealers).update_bytes
+            (1 + PROTOCOL_OVERHEAD) * num_aggregates * footprint.as_aggregate(num_aggregators).update_bytes
         )
     else:
         upload_bytes += member_bytes
@@ -155,9 +155,9 @@ def describe_usage(folder: Path, roster: Roster, config: NodeConfig, training: T
     dataset = f" ({format_bytes(costs.data_bytes)} of it for the dataset)" if costs.data_bytes else ""
     traffic = [f"then about {download} down{dataset} and {format_bytes(costs.upload_bytes)} up per day,"]
     if roster.genesis.is_public:
-        sealers = format_count(len(roster.sealers), "sealer")
+        aggregators = format_count(len(roster.sealers), "aggregator")
         traffic.append(
-            f"with {sealers}, rounds of {format_duration(compute_round_s(roster))} and any number of guests,"
+            f"with {aggregators}, rounds of {format_duration(compute_round_s(roster))} and any number of guests,"
         )
     if training is None:
         traffic.append(f"and {format_bytes(_estimate_update_bytes(roster))} each way for each update of a member")

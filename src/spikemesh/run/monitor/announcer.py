@@ -144,14 +144,15 @@ class Announcer:
         self._last_change = _get_last_change(stats)
 
     def _poll_role(self, stats: NodeStatistics) -> Iterator[Notice]:
-        if self._role == "sealer" and stats.role != "sealer":
-            yield Notice.warning(Code.SEALER_ROLE_LOST, "this node is no longer a sealer")
-        elif self._role not in (None, "sealer") and stats.role == "sealer":
+        title = stats.sealer_title
+        if self._role == title.noun and not stats.is_sealer:
+            yield Notice.warning(Code.SEALER_ROLE_LOST, f"this node is no longer {title.with_article}")
+        elif self._role not in (None, title.noun) and stats.is_sealer:
             needs_text = stats.aggregator is not None
             hint = "If its dataset differs from the run's, give it text to screen guests' updates on (--eval-data)."
             yield Notice.warning(
                 Code.SEALER_ROLE_GAINED,
-                "the admin has named this node as a sealer. Keep it running, because the run relies on its sealers",
+                f"the admin has named this node as {title.with_article}. Keep it running, because the run relies on it",
                 hint=hint if needs_text else "",
                 needs_text=needs_text,
             )

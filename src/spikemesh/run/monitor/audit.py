@@ -74,7 +74,7 @@ def _find_late_updates(records: RecordSet) -> Iterator[AuditFinding]:
 
 
 def _find_late_aggregates(records: RecordSet) -> Iterator[AuditFinding]:
-    """Yield the banned guests whose last sealed aggregate the admin had not seen. A ban does not keep an aggregate out."""
+    """Yield the banned guests whose last sealed aggregate the admin had not seen, because it counts despite the ban."""
     roster = records.roster
     for key in sorted(roster.banned):
         tally = records.manifest.tallies.guests.get(key)

@@ -47,11 +47,11 @@ def find_divergence(stats: NodeStatistics) -> Notice | None:
 
 
 def _has_stalled(stats: NodeStatistics) -> bool:
-    """Return whether this sealer rejects many updates for raising the loss, and the rate is a likely cause."""
+    """Return whether this aggregator rejects many updates for raising the loss, and the rate is a likely cause."""
     aggregator = stats.aggregator
     if aggregator is None or not is_much_unused(aggregator) or aggregator.main_reason not in UPHILL_REASONS:
         return False
-    # One of several sealers may be at fault itself, while the others advance the run.
+    # One of several aggregators may be at fault itself, while the others advance the run.
     _, old_rate = _find_last_rate_change(stats)
     return 0 < old_rate < (stats.learning_rate or 0.0) or len(stats.sealers) == 1
 

@@ -20,6 +20,7 @@ from spikemesh.public.status import iter_aggregator_problems, iter_guest_problem
 from spikemesh.run.monitor.divergence import find_divergence
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
 from spikemesh.run.pause import PUBLIC_BAN_HINT
+from spikemesh.swarm.crdt.titles import SealerTitle
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, format_tokens, quote_path
 
 STALE_AFTER_S = 60.0
@@ -46,8 +47,6 @@ A shorter run would end long before the updates of an outage could fill anybody'
 CONCERNS_EVERYBODY = frozenset({Code.WRONG_SUM, Code.SUM_UNCHECKED, Code.RESET_PENDING})
 """The problems for the admin that also put each member's model or training at risk."""
 
-ADD_SEALER = "`spikemesh admin sealer FOLDER KEY`"
-REMOVE_SEALER = "`spikemesh admin sealer FOLDER KEY --remove`"
 RETRACT = "`spikemesh admin retract FOLDER UPDATE`"
 ROLLBACK = "`spikemesh admin rollback FOLDER TARGET`"
 
@@ -94,9 +93,8 @@ def diagnose(
             hint="If this lasts, check its terminal for errors, and restart it.",
         )
     pause = None if worker is None else worker.pause_reason
-    if (
-        pause is not None and pause.code is Code.PAUSED_FOR_AGGREGATOR
-    ):  # Its cause is a problem too, which would hide it.
+    # The cause of this pause is a problem too, which would hide it.
+    if pause is not None and pause.code is Code.PAUSED_FOR_AGGREGATOR:
         return pause
     for problem in _iter_own_problems(stats, is_running=True):
         if problem.level in ("warning", "error"):
@@ -117,7 +115,7 @@ def _describe_activity(stats: NodeStatistics, folder: Path) -> Notice:
     if worker is None and stats.progress >= 1:
         return describe_finished(stats, folder)
     if worker is None:
-        activity = "sealing" if stats.role == "sealer" else "following"
+        activity = "serving" if stats.is_sealer else "following"
         return Notice.info(Code.FOLLOWING, f"this node is {activity} the run {others}, without training", hint=hint)
     if worker.state == "done":
         return describe_finished(stats, folder)
@@ -203,7 +201,7 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
         if bucket.error:
             hint = f"Check the connection and your credentials for {bucket.url}. The error was: {bucket.error}"
             yield Notice.warning(Code.BUCKET_UNREACHABLE, "a bucket is unreachable", hint=hint, url=bucket.url)
-    expects_peers = bool(stats.peers) or stats.role != "sealer"  # A run's founder starts without any.
+    expects_peers = bool(stats.peers) or not stats.is_sealer  # A run's founder starts without any.
     if expects_peers and not stats.num_peers and not stats.buckets:
         text = "no peer is reachable"
         hint = "Check your network. If the peers have new addresses, join again with a fresh ticket."
@@ -222,12 +220,14 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
         yield from iter_guest_problems(stats.guest)
     if stats.aggregator is not None:
         yield from iter_aggregator_problems(stats.aggregator)
+    title = stats.sealer_title
     if stats.num_waiting and stats.sealing.due_s > stats.sealing.turns_s:
         yield Notice.warning(
             Code.BRANCH_WAITING,
-            f"{format_count(stats.num_waiting, 'update')} from a time without contact will count only after a sealer "
-            "has averaged them with the other side's",
-            hint="Ask the sealer of the other side to start their node soon. Much further training gives them up.",
+            f"{format_count(stats.num_waiting, 'update')} from a time without contact will count only after "
+            f"{title.with_article} has averaged them with the other side's",
+            hint=f"Ask the {title.noun} of the other side to start their node soon. Much further training gives "
+            "them up.",
             num_waiting=stats.num_waiting,
         )
     missing_seal = find_missing_seal(stats)
@@ -237,7 +237,8 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
         yield Notice.warning(
             Code.BUDGET_NEARLY_FULL,
             "the disk budget is almost used up by updates that are not sealed yet",
-            hint="Ask a sealer to start their node, or restart this node with a larger disk budget (--set keep-gb=N).",
+            hint=f"Ask {title.with_article} to start their node, or restart this node with a larger disk budget "
+            "(--set keep-gb=N).",
         )
     if stats.unreachable_relay:
         relays = stats.unreachable_relay
@@ -252,21 +253,22 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
 def find_missing_seal(stats: NodeStatistics) -> Notice | None:
     """Return why this node expects no seal, or None if it does."""
     sealing = stats.sealing
+    title = stats.sealer_title
     is_done = stats.worker is not None and stats.worker.state == "done"
     # A sealer that uses a bucket need not answer greetings, so only a missing seal shows that it is gone.
     if sealing.num_unanswered >= MIN_UNANSWERED and not stats.buckets and not is_done:
         code = Code.NO_SEALER_REACHABLE
-        problem = f"no sealer is reachable, and none has been heard from for {format_duration(sealing.silent_s)}"
+        problem = f"no {title.noun} is reachable, and none has been heard from for {format_duration(sealing.silent_s)}"
     # Every sealer has had its turn to seal, and the manifest has had time to arrive.
     elif sealing.due_s > sealing.turns_s + DELIVERY_S and not sealing.is_catching_up:
         code = Code.SEAL_OVERDUE
-        problem = f"the newest updates have been waiting for a sealer for {format_duration(sealing.due_s)}"
+        problem = f"the newest updates have been waiting for {title.with_article} for {format_duration(sealing.due_s)}"
     else:
         return None
 
     free_fraction = max(0, stats.budget_bytes - stats.unsealed_bytes) / max(1, stats.budget_bytes)
     if stats.role == "guest" and code is Code.NO_SEALER_REACHABLE:
-        outlook = "Without a sealer, a guest pauses after two rounds"
+        outlook = "Without an aggregator, a guest pauses after two rounds"
     elif sealing.budget_left_s is None:
         outlook = f"Training pauses when the disk budget is full, and {free_fraction:.0%} of it is left"
     elif sealing.budget_left_s > 0:
@@ -276,8 +278,8 @@ def find_missing_seal(stats: NodeStatistics) -> Notice | None:
     return Notice.warning(
         code,
         f"{problem}. {outlook}",
-        hint=f"Ask a sealer to start their node, ask the admin to name another sealer with {ADD_SEALER}, or raise the "
-        "budget (--set keep-gb=N).",
+        hint=f"Ask {title.with_article} to start their node, ask the admin to name another one with "
+        f"`{title.command} FOLDER KEY`, or raise the budget (--set keep-gb=N).",
         silent_s=sealing.silent_s,
         due_s=sealing.due_s,
         budget_left_fraction=free_fraction,
@@ -287,15 +289,17 @@ def find_missing_seal(stats: NodeStatistics) -> Notice | None:
 
 def _iter_admin_problems(stats: NodeStatistics) -> Iterator[Notice]:
     sealing = stats.sealing
+    title = stats.sealer_title
+    command = f"{title.command} FOLDER KEY"
     if divergence := find_divergence(stats):
         yield divergence
     if sealing.wrong_sum_signer:
         yield Notice.error(
             Code.WRONG_SUM,
             f"the key {sealing.wrong_sum_signer[:ID_DIGITS]} has signed a model that is not the sum of its updates. "
-            "It may have built on another sealer's mistake",
-            hint=f"The admin should remove the sealer at fault with {REMOVE_SEALER}, or return to an earlier restore "
-            f"point with {ROLLBACK}.",
+            f"It may have built on another {title.noun}'s mistake",
+            hint=f"The admin should remove the {title.noun} at fault with `{command} --remove`, or return to an "
+            f"earlier restore point with {ROLLBACK}.",
             key=sealing.wrong_sum_signer,
         )
     elif sealing.unchecked_sum_signer:
@@ -305,20 +309,21 @@ def _iter_admin_problems(stats: NodeStatistics) -> Iterator[Notice]:
             "because it lacks some of the updates. That is normal after losing contact, but can also hide a forgery",
             hint="Compare the model with this node's pinned restore points, using `spikemesh eval POINT --data TEXT` "
             "or your own code on their export. If it is damaged, the admin should run "
-            "`spikemesh admin sealer FOLDER KEY --remove --restore POINT`.",
+            f"`{command} --remove --restore POINT`.",
             key=sealing.unchecked_sum_signer,
         )
     if sealing.has_other_members and not sealing.contacts:  # Rival decisions can remove all sealers.
-        text = "this run has no sealer, so training will pause when the disk budget is full"
-        yield Notice.warning(Code.NO_SEALER, text, hint=f"The admin should name one with {ADD_SEALER}.")
-    yield from map(_describe_finding, list_findings(stats))
+        text = f"this run has no {title.noun}, so training will pause when the disk budget is full"
+        yield Notice.warning(Code.NO_SEALER, text, hint=f"The admin should name one with `{command}`.")
+    for found in list_findings(stats):
+        yield _describe_finding(found, title)
     is_long_run = stats.stored_bytes >= min(LONG_RUN_BYTES, stats.budget_bytes / 2)
     if sealing.is_admin and is_long_run and sealing.has_other_members and len(sealing.contacts) == 1:
         yield Notice.warning(
             Code.ONLY_ONE_SEALER,
-            "this run has only one sealer (a node that signs the sum of all updates), so training will pause if that "
-            "node stays offline for long",
-            hint=f"Name a second one by its node's key with {ADD_SEALER}.",
+            f"this run has only one {title.noun} (a node that signs the sum of all updates), so training will pause "
+            "if that node stays offline for long",
+            hint=f"Name a second one by its node's key with `{command}`.",
         )
 
 
@@ -329,7 +334,7 @@ def list_findings(stats: NodeStatistics) -> list[AuditFinding]:
     return [found for found in stats.sealing.findings if is_late or found.finding != "reset_pending"]
 
 
-def _describe_finding(found: AuditFinding) -> Notice:
+def _describe_finding(found: AuditFinding, title: SealerTitle) -> Notice:
     key = found.key[:ID_DIGITS]
     update = found.update[:ID_DIGITS]
     match found.finding:
@@ -346,8 +351,8 @@ def _describe_finding(found: AuditFinding) -> Notice:
             hint = f"The admin should repeat it with {RETRACT if found.kind == 'retraction' else ROLLBACK}."
         case "sealer_not_removed":
             code = Code.SEALER_NOT_REMOVED
-            text = f"the key {key} is no longer a sealer, but the model may still build on its seals"
-            hint = f"The admin should remove it again with {REMOVE_SEALER}."
+            text = f"the key {key} is no longer {title.with_article}, but the model may still build on its seals"
+            hint = f"The admin should remove it again with `{title.command} FOLDER KEY --remove`."
         case "sealed_after_ban":
             code = Code.SEALED_AFTER_BAN
             text = f"updates of {key}, up to {update}, were sealed after the admin had excluded that key"

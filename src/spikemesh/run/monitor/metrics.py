@@ -46,14 +46,10 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     yield "starts_total", stats.num_starts, "Times that the node has started."
     yield from _iter_sealing_metrics(stats)
     if stats.aggregator is not None:
-        yield (
-            "guests_used_ratio",
-            stats.aggregator.used_share,
-            "Share of its guests' recent updates that a sealer used.",
-        )
+        yield "guests_used_ratio", stats.aggregator.used_share, "Share of the guests' recent updates that were used."
     if stats.validation_curve:
         point = stats.validation_curve[-1]
-        yield "loss_validation_bits_per_byte", point.bits_per_byte, "The latest validation loss that a sealer signed."
+        yield "loss_validation_bits_per_byte", point.bits_per_byte, "The latest signed validation loss."
         yield "validation_tokens", point.num_tokens, "Tokens that the model with that loss had been trained on."
     worker = stats.worker
     if worker is None:
@@ -79,9 +75,9 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
 def _iter_sealing_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float, str]]:
     sealing = stats.sealing
     is_stalled = health.find_missing_seal(stats) is not None
-    yield "sealing_sealers", len(sealing.contacts), "Nodes that may seal."
-    yield "sealing_silent_seconds", sealing.silent_s, "Time since the last sign of life of any sealer."
-    yield "sealing_stalled", int(is_stalled), "1 if no sealer is reachable, or a seal is long overdue."
+    yield "sealing_nodes", len(sealing.contacts), "Nodes that may seal."
+    yield "sealing_silent_seconds", sealing.silent_s, "Time since the last sign of life of any node that may seal."
+    yield "sealing_stalled", int(is_stalled), "1 if no node that may seal is reachable, or a seal is long overdue."
     yield "sealing_findings", len(health.list_findings(stats)), "Decisions of the admin that lack their full effect."
     yield "sealing_wrong_sum", int(bool(sealing.wrong_sum_signer)), "1 if the model is not the sum of its updates."
 

@@ -16,6 +16,7 @@ import msgspec
 
 from spikemesh.notices import Notice
 from spikemesh.public.status import AggregatorStatistics, GuestStatistics
+from spikemesh.swarm.crdt.titles import SealerTitle, get_sealer_title
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.transport import Route
 from spikemesh.utils.files import write_file_atomic
@@ -331,12 +332,12 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_sealed: int = 0
     """The length of the history."""
     sealers: tuple[str, ...] = ()
-    """The keys of the nodes that seal updates and aggregate those of guests, in the order in which they act."""
+    """The keys of the nodes that seal, in the order in which they act. In a public run, they are the aggregators."""
     sealing: SealingStatistics = SealingStatistics()
     guest: GuestStatistics | None = None
     """None unless this node is a guest."""
     aggregator: AggregatorStatistics | None = None
-    """None unless this node is a sealer of a public run, and has the means to screen updates."""
+    """None unless this node is an aggregator, and has the means to screen updates."""
     budget_bytes: int = 0
     """The disk budget for deltas."""
     unsealed_bytes: int = 0
@@ -377,9 +378,19 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
         return 0.0 if self.budget_tokens is None else min(1.0, self.num_tokens / self.budget_tokens)
 
     @property
+    def sealer_title(self) -> SealerTitle:
+        """What this run's users call its sealers."""
+        return get_sealer_title(is_public=self.is_public)
+
+    @property
+    def is_sealer(self) -> bool:
+        """Whether this node signs manifests, as an aggregator does too."""
+        return self.role in ("sealer", "aggregator")
+
+    @property
     def is_about_to_average(self) -> bool:
         """Whether this node is a sealer whose next manifest may change the model, even if no update arrives."""
-        return self.role == "sealer" and self.num_waiting > 0
+        return self.is_sealer and self.num_waiting > 0
 
     @property
     def num_trained_updates(self) -> int:

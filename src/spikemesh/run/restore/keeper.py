@@ -161,11 +161,12 @@ class RestoreKeeper:
         """Say that a manifest has changed the model in a way that the node cannot undo."""
         pins = list_pins(self._folder)
         pin = str(pins[-1].path) if pins else ""
+        title = self._context.ledger.genesis.sealer_title
         if is_wrong_sum:
             change = "a manifest has a model that is not the sum of its updates"
-            hint = "Ask the admin to remove its signer with `spikemesh admin sealer FOLDER KEY --remove`."
+            hint = f"Ask the admin to remove its signer with `{title.command} FOLDER KEY --remove`."
         else:
-            change = "updates were discarded, by the admin key or in a race between sealers"
+            change = f"updates were discarded, by the admin key or in a race between {title.plural}"
             hint = (
                 "If the admin did not intend this, start a new run with "
                 f"`spikemesh init NEW_FOLDER --from {quote_path(pin)}`, "

@@ -1,4 +1,4 @@
-"""Turn the values that top-k selection has chosen into a delta. Members do this for updates, and sealers for aggregates.
+"""Turn the values that top-k selection has chosen into the delta of a member's update or of an aggregate.
 
 Shape letters: A is the number of coordinates, and K the number of selected values.
 """

@@ -25,7 +25,7 @@ MAX_PAGE_BYTES = PAGE_RECORDS * (2 + MAX_RECORD_BYTES)
 CACHED_PAGES = 32
 CACHED_LARGE_PAGES = 4
 LARGE_PAGE_BYTES = 768 << 10
-"""Only a page with aggregates can be larger. It can take 25 MB of memory when it is decoded, so fewer of them are cached."""
+"""Only a page with aggregates can be larger. Decoded, it can take 25 MB of memory, so fewer of them are cached."""
 
 PAGES_PER_BATCH = 128
 """Adding random keys rewrites much of a table, so a long history is indexed in large batches."""

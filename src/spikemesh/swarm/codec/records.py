@@ -249,7 +249,7 @@ def _find_aggregate_problems(body: Update) -> Iterator[str]:
     if not is_strictly_ascending([entry.key for entry in body.aggregate]):
         yield "the keys of an aggregate must be strictly ascending"
     if body.proof is not None:
-        yield "an aggregate must not have a proof, because only a sealer may sign it"
+        yield "an aggregate must not have a proof, because its signer needs no invite"
     if body.num_tokens != sum(entry.num_tokens for entry in body.aggregate):
         yield "the tokens of an aggregate must be the total of its entries"
     for entry in body.aggregate:

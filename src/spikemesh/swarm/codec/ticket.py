@@ -54,7 +54,7 @@ MAX_TICKET_PEERS = 3
 """How many peers a ticket names with all of their addresses."""
 
 MAX_TICKET_KEYS = 8
-"""How many peers a ticket may name in all. A public run's ticket also lists its sealers, whose entries are small."""
+"""How many peers a ticket may name in all. A public run's ticket also has small entries for its aggregators."""
 
 _RELAY_URL = r"https?://[!-+\--~]+"  # Any printable character except for spaces and commas.
 _RELAYS = re.compile(rf"|none|public|{_RELAY_URL}(,{_RELAY_URL}){{0,3}}")

@@ -48,7 +48,7 @@ class AddInvite(msgspec.Struct, frozen=True, tag=True):
 
 
 class AddSealer(msgspec.Struct, frozen=True, tag=True):
-    """Let the node with this key seal, and aggregate the updates of guests."""
+    """Let the node with this key seal. In a public run, that makes it an aggregator."""
 
     key: bytes
 
@@ -64,7 +64,7 @@ class BanKey(msgspec.Struct, frozen=True, tag=True):
 
     key: bytes
     retract: bool = False
-    """Whether to also remove the key's earlier updates, and the whole aggregates that it has signed or contributed to."""
+    """Whether to also remove the key's earlier updates, and every aggregate that it has signed or contributed to."""
 
 
 class BanInvite(msgspec.Struct, frozen=True, tag=True):
@@ -185,9 +185,10 @@ def _find_effects(records: RecordSet, action: Action) -> _Effects:
             effects = _Effects(body)
     sealers = records.roster.sealers
     if sealers and sealers <= effects.removed_sealers:
+        title = records.roster.genesis.sealer_title
         raise ModerationError(
-            "this would leave the run without a sealer.",
-            hint="First name one with `spikemesh admin sealer FOLDER KEY`.",
+            f"this would leave the run without {title.with_article}.",
+            hint=f"First name one with `{title.command} FOLDER KEY`.",
         )
     return effects
 
@@ -220,11 +221,12 @@ def _add_invite(records: RecordSet, body: DecisionBody, action: AddInvite) -> De
 
 def _add_sealer(records: RecordSet, body: DecisionBody, key: bytes) -> DecisionBody:
     roster = records.roster
+    title = roster.genesis.sealer_title
     if key in roster.sealers:
-        raise ModerationError(f"{key.hex()[:10]} is already a sealer.")
+        raise ModerationError(f"{key.hex()[:10]} is already {title.with_article}.")
     if key in roster.banned or key in roster.removed_sealers:
         raise ModerationError(
-            f"{key.hex()[:10]} has been banned or removed as a sealer, which is permanent.",
+            f"{key.hex()[:10]} has been banned or removed as {title.with_article}, which is permanent.",
             hint="Have its owner give that node a new key with `spikemesh config FOLDER --new-identity`.",
         )
     return replace(body, sealers=(key,))
@@ -232,8 +234,10 @@ def _add_sealer(records: RecordSet, body: DecisionBody, key: bytes) -> DecisionB
 
 def _remove_sealer(records: RecordSet, body: DecisionBody, key: bytes) -> _Effects:
     if key not in _list_removable_sealers(records):
+        title = records.roster.genesis.sealer_title
         raise ModerationError(
-            f"{key.hex()[:10]} is not a sealer.", hint="List the sealers with `spikemesh admin members FOLDER`."
+            f"{key.hex()[:10]} is not {title.with_article}.",
+            hint=f"List the {title.plural} with `spikemesh admin members FOLDER`.",
         )
     return _Effects(body, removed_sealers=frozenset({key}))
 

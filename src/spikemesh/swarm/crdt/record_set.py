@@ -211,7 +211,7 @@ class RecordSet:
 
     @cached_property
     def counts(self) -> Mapping[bytes, int]:
-        """The number of visible updates that each member and guest has trained, by its key. Aggregates have no key here."""
+        """The number of visible updates that each member and guest has trained, by key. Aggregates are left out."""
         tallies = self.manifest.tallies
         counts = Counter({key: tally.num_updates for key, tally in tallies.guests.items()})
         counts.update(
@@ -291,7 +291,7 @@ class RecordSet:
         return self.budget_tokens is not None and self.num_tokens >= self.budget_tokens
 
     def get_latest(self, key: bytes) -> Update | None:
-        """Return the newest visible update of a member, of a guest, or of the worker `derive_aggregate_key(sealer)`.
+        """Return the newest visible update of a member, of a guest, or of the worker `derive_aggregate_key(signer)`.
 
         For a guest, it is the newest aggregate that lists the guest, after `Update.narrow_to`.
         """
@@ -302,7 +302,7 @@ class RecordSet:
         return max((update for update in (aggregated, published) if update is not None), key=get_order, default=None)
 
     def find_max_seq(self, key: bytes) -> int:
-        """Return the highest sequence number that a member, guest or aggregate key has used, even in a removed update."""
+        """Return the highest sequence number under a key that `get_latest` takes, even that of a removed update."""
         tallies = self.manifest.tallies
         bodies = [record.body for record in self.tail.values()]
         seqs = [body.seq for body in bodies if body.worker == key]
@@ -324,7 +324,7 @@ class RecordSet:
         return max(0, self.find_max_seq(key) - self.count_credit(key).num_updates - num_removed)
 
     def _publishes_directly(self, key: bytes) -> bool:
-        """Return whether `key` has published as a member. No sealer can then use up its numbers by listing it."""
+        """Return whether `key` has published as a member. No aggregator can then use up its numbers by listing it."""
         return self._get_latest_published(key) is not None and self.is_member(key)
 
     def _get_latest_aggregated(self, key: bytes) -> Update | None:

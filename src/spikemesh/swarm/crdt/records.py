@@ -2,7 +2,7 @@
 
 The model is the initial weights plus the *accumulator*, which is the integer sum of the updates' weighted deltas.
 Members are admitted by *invites*, which are key pairs that the admin hands out. In a public run, a *guest* without an
-invite submits its updates to a sealer, which adds up those of many guests and signs the sum as one update, an
+invite submits its updates to an aggregator, which adds up those of many guests and signs the sum as one update, an
 *aggregate*.
 
 This module defines only the types. `spikemesh.swarm.codec` encodes, signs and validates them.
@@ -19,6 +19,7 @@ from typing import Literal
 import msgspec
 from blake3 import blake3
 
+from spikemesh.swarm.crdt.titles import SealerTitle, get_sealer_title
 from spikemesh.utils.coordinates import BufferSpec, TensorSpec
 
 WEIGHT_ONE = 4096
@@ -100,7 +101,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             if the workers' own loops decide when to stop, as with `attach`.
         round_tokens: The number of tokens in one round of one member. It is None exactly if `budget_tokens` is.
         round_s: The length of the guests' rounds in a public run. None stands for a default, which depends on the size
-            of the model and on the number of sealers.
+            of the model and on the number of aggregators.
         model: The model configuration.
         model_files: Further data of the model, such as its tokenizer. It is never code.
         reference_losses: What the founder's code for the model has computed on fixed inputs.
@@ -142,6 +143,11 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     ancestry: Ancestry | msgspec.UnsetType = msgspec.UNSET
 
     @property
+    def sealer_title(self) -> SealerTitle:
+        """What this run's users call its sealers."""
+        return get_sealer_title(is_public=self.is_public)
+
+    @property
     def num_coordinates(self) -> int:
         """The length of the flat parameter vector, which is the number of trainable parameters."""
         return sum(spec.num_coordinates for spec in self.tensors)
@@ -155,11 +161,11 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class AggregateEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
-    """What one guest has contributed to an aggregate, and what the sealer thinks of that guest.
+    """What one guest has contributed to an aggregate, and what the aggregator thinks of that guest.
 
     Attributes:
         key: The guest's public key.
-        seq: The sequence number of the guest's newest update that the sealer has judged.
+        seq: The sequence number of the guest's newest update that the aggregator has judged.
         round: The round that produced that update.
         num_updates: How many of the guest's updates the aggregate contains. If it is 0, the entry only reports that the
             guest is no longer established.
@@ -168,7 +174,7 @@ class AggregateEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True,
         reputation: A moving average of the scores of the guest's updates. It is near 0 for noise.
         is_established: Whether the guest has earned enough reputation to be free of the limits on new keys.
         size: The norm of the update, over that which a member's round is expected to have at the same learning rate.
-        weight: The factor from 0 to 1 by which the sealer has scaled the update down.
+        weight: The factor from 0 to 1 by which the aggregator has scaled the update down.
     """
 
     key: bytes
@@ -184,9 +190,9 @@ class AggregateEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True,
 
 
 @lru_cache(maxsize=256)
-def derive_aggregate_key(sealer: bytes) -> bytes:
-    """Return the key under which the aggregates of a sealer count as one worker, apart from the sealer's own training."""
-    return blake3(b"spikemesh aggregates\0" + sealer).digest()
+def derive_aggregate_key(signer: bytes) -> bytes:
+    """Return the key under which a node's aggregates count as one worker, apart from that node's own training."""
+    return blake3(b"spikemesh aggregates\0" + signer).digest()
 
 
 class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
@@ -198,8 +204,8 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         run_id: Hash of the run's genesis.
         signer: The public key that signs this update.
         proof: The signer's invite, if it has one.
-        aggregate: Set if the signer is a sealer and the delta is the sum of its guests' updates. It lists them by
-            ascending key. `seq` and `round` then count the sealer's aggregates, and `num_tokens` is the total of the
+        aggregate: Set if the signer is an aggregator and the delta is the sum of its guests' updates. It lists them by
+            ascending key. `seq` and `round` then count the signer's aggregates, and `num_tokens` is the total of the
             entries.
         rollback_id: A number that changes whenever the admin rolls the model back, as of the start of the round. An
             unsealed update with an outdated one was trained on discarded weights, and does not count.
@@ -218,7 +224,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         loss_change: The held-out loss with this update minus the loss without it, as measured by the signer.
         disagrees: Whether the worker's updates point another way than the others', which suggests different data.
         delay: Set by a guest. It is for how many rounds the guest trains on before it has merged the aggregate with its
-            update, as measured during this round. A sealer takes shorter steps if its aggregates are late.
+            update, as measured during this round. An aggregator takes shorter steps if its guests report a long delay.
     """
 
     run_id: bytes
@@ -243,7 +249,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
 
     @property
     def worker(self) -> bytes:
-        """The key of the node that trained the update, or for an aggregate the key that `derive_aggregate_key` gives."""
+        """The key of the node that trained the update, or for an aggregate `derive_aggregate_key(signer)`."""
         return self.signer if self.aggregate is None else derive_aggregate_key(self.signer)
 
     @property
@@ -264,7 +270,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         return entries[index] if index < len(entries) and entries[index].key == key else None
 
     def narrow_to(self, entry: AggregateEntry) -> Update:
-        """Return this aggregate as if it listed only `entry`, and with that guest's `seq`, `round`, tokens and name."""
+        """Return this aggregate as if it listed only `entry`, with that guest's `seq`, `round`, tokens and name."""
         return msgspec.structs.replace(
             self,
             aggregate=(entry,),

@@ -2,7 +2,7 @@
 
 A node asks its roster whether an update may count (`admits`) and whether a manifest is valid (`find_flaw`). Nodes are
 named by their public *keys*. An *invite* is a key pair that the admin hands out, and a node's `Proof` shows that it
-holds one. A *guest* has no invite, so a sealer adds its update to an *aggregate*, and signs that.
+holds one. A *guest* has no invite, so an aggregator adds its update to an *aggregate*, and signs that.
 
 Decisions form a grow-only set, and each has an effect that no other can undo. An admin who signs from old state, such
 as a backup, therefore cannot reverse a ban, reactivate an invite or bring back a sealer. Such an admin can sign a
@@ -110,7 +110,7 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     steering: Steering | None = None
 
     def excludes(self, update: Update) -> bool:
-        """Return whether this decision bans an update's signer, revokes its invite, or removes the sealer of an aggregate."""
+        """Return whether this decision bans an update's signer, revokes its invite, or removes it as an aggregator."""
         if update.signer in self.banned:
             return True
         if update.aggregate is not None:
@@ -242,7 +242,7 @@ class Roster:
 
     def _claims_too_much(self, update: Update) -> bool:
         """Return whether an update claims more than the run allows. Otherwise a single one could spend the budget."""
-        if update.aggregate is not None:  # Its sealer limits what each guest claims.
+        if update.aggregate is not None:  # Its signer limits what each guest claims.
             return not self.genesis.is_public
         return self.max_round_tokens is not None and update.num_tokens > self.max_round_tokens
 
@@ -302,7 +302,7 @@ class Roster:
 
     @cached_property
     def sealers(self) -> frozenset[bytes]:
-        """The keys whose nodes seal, and aggregate guests' updates."""
+        """The keys whose nodes sign manifests. In a public run, these nodes are the aggregators."""
         return self.named_sealers - self.removed_sealers.keys() - self.banned
 
     @cached_property
@@ -338,9 +338,9 @@ class Roster:
         This does not need the manifest's history. Once that is downloaded, `starts_with_reset` checks it.
         """
         if body.signer != self.admin and body.signer not in self.named_sealers:
-            return f"its signer {body.signer.hex()[:10]} is not a sealer"
+            return f"its signer {body.signer.hex()[:10]} is not {self.genesis.sealer_title.with_article}"
         if self.is_void(body):
-            return f"its signer {body.signer.hex()[:10]} has been removed as a sealer"
+            return f"its signer {body.signer.hex()[:10]} has been removed as {self.genesis.sealer_title.with_article}"
         reset = self.resets.get(body.reset)
         if reset is None:
             return "the admin has not signed its reset"

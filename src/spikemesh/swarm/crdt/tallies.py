@@ -7,7 +7,7 @@ sealer. The workers' tokens decide when training ends.
 
 An update in the history is either *sealed*, which means that it counts, or removed by the admin. Workers are named by
 their public keys. An *aggregate* is the sum of guests' updates. It is booked twice: as one update of the worker
-`derive_aggregate_key(sealer)`, and to each guest that it lists. A *page* is 256 consecutive updates of the history.
+`derive_aggregate_key(signer)`, and to each guest that it lists. A *page* is 256 consecutive updates of the history.
 """
 
 from __future__ import annotations
@@ -173,7 +173,8 @@ def update_tallies(
 def _select_main_guests(tallies: dict[bytes, Tally]) -> set[bytes]:
     """Return the guests with the most updates and the most recent ones, leaving room for many new keys.
 
-    A guest that was ever established comes first. Sealers establish few keys per hour, so a flood cannot displace it.
+    A guest that was ever established comes first. Aggregators establish few keys per hour, so a flood cannot displace
+    it.
     """
     ranks = {key: (tally.was_established, tally.num_updates) for key, tally in tallies.items()}
     busiest = heapq.nlargest(MAX_GUEST_TALLIES // 2, ranks, key=ranks.__getitem__)

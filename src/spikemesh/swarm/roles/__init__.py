@@ -16,9 +16,10 @@ Modules:
 
 from typing import Literal
 
-Role = Literal["sealer", "member", "guest", "follower", "invited", "revoked", "banned"]
+Role = Literal["sealer", "aggregator", "member", "guest", "follower", "invited", "revoked", "banned"]
 """A node's role.
 
-A "follower" has no invite in a private run, and only receives the model. An "invited" node has an invite, but has not
-received the admin's decision that lists it yet. "revoked" means that the admin has revoked the node's invite.
+A sealer of a public run has the role "aggregator". A "follower" has no invite in a private run, and only receives the
+model. An "invited" node has an invite, but has not received the admin's decision that lists it yet. "revoked" means
+that the admin has revoked the node's invite.
 """

@@ -108,17 +108,18 @@ def check_reset(records: RecordSet, sum_check: SumCheck, earlier: RecordSet | No
     `sum_check.wrong` names the first manifest whose sum this node found not to match its deltas. Later sums inherit the
     error, so the only reset allowed then is a return to a restore point (`earlier`) from before that manifest.
     """
+    title = records.roster.genesis.sealer_title
     wrong = sum_check.wrong
     if wrong is not None and (earlier is None or earlier.manifest.rank >= wrong.rank):
         raise ModerationError(
             f"this would build on the wrong sum that {wrong.signer.hex()[:10]} has signed.",
-            hint="Remove that sealer with `spikemesh admin sealer FOLDER KEY --remove`, or roll back to a restore "
+            hint=f"Remove that {title.noun} with `{title.command} FOLDER KEY --remove`, or roll back to a restore "
             "point from before it, which you can list with `spikemesh status FOLDER`.",
         )
     if not force and records.roster.highest_reset > records.manifest.body.reset:
         raise ModerationError(
-            "the admin key has removed updates or a sealer on another machine, and this node has not caught up with "
-            "that yet. Continuing from here would undo it, and could discard all training since.",
+            f"the admin key has removed updates or {title.with_article} on another machine, and this node has not "
+            "caught up with that yet. Continuing from here would undo it, and could discard all training since.",
             hint="Catch up first with `spikemesh admin sync FOLDER`, or if no node has that state any more, "
             "continue anyway (--force).",
         )

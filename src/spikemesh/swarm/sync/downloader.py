@@ -290,7 +290,7 @@ async def fetch_blob(
         )
         data = await download.fetch(sources, is_trusted)
     else:
-        # A guest asks the members last, so that the sealers do not serve everybody.
+        # A guest asks the members last, so that the aggregators do not serve everybody.
         candidates = sources if search is None else sorted(sources, key=lambda peer: is_trusted(peer.id))
         data = await _fetch_small(transport, digest, num_bytes, candidates, errors, downlink, search)
         while data is None and search is not None and (peer := await search.wait_for_candidate()):

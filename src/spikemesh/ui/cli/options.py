@@ -71,7 +71,7 @@ OUTDATED_OPTION = typer.Option(
     "--force", help="Continue although this node lacks the result of a command that you gave on another machine."
 )
 EVAL_DATA_HELP = (
-    "Private text on which a sealer screens guests' updates, and on which `spikemesh admin` measures the "
+    "Private text on which an aggregator screens guests' updates, and on which `spikemesh admin` measures the "
     "loss. Default: random parts of the dataset."
 )
 

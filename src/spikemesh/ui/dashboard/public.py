@@ -5,7 +5,7 @@ Anyone can read the page, so its state is built field by field, and never from a
     about: What the organizer says about the run.
     public: The run's model, dataset, costs, progress and workers.
     commands: What the page needs, besides its own URL, for the commands that install and join.
-    validation_curve: The losses that sealers have signed, and the admin's changes.
+    validation_curve: The losses that aggregators have signed, and the admin's changes.
     sample: Text that the merged model has generated, or "".
     frozen_s: When the page was written, as Unix time.
 """
@@ -48,7 +48,7 @@ SYSTEMS = {
 """The operating system and the hardware of each entry of `SiteConfig.systems`."""
 
 PACE_WINDOW_S = 7 * DAY_S
-"""A week has the nights and the weekend, in which the sealer or its guests may be away."""
+"""A week has the nights and the weekend, in which the aggregator or its guests may be away."""
 
 
 class Pace(msgspec.Struct, frozen=True):

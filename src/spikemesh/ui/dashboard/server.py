@@ -238,8 +238,8 @@ class _NodeCollector:
         yield InfoMetricFamily("spikemesh_node", "The node's identity.", labels)
         yield GaugeMetricFamily("spikemesh_status_timestamp_seconds", "When the node last reported.", stats.time_s)
 
-        text = "1 if the last direct contact with a sealer succeeded, 0 if it failed, and NaN if there was none."
-        sealers = GaugeMetricFamily("spikemesh_sealer_reachable", text, labels=["key", "name"])
+        text = "1 if the last direct contact with a sealing node succeeded, 0 if it failed, and NaN if there was none."
+        sealers = GaugeMetricFamily("spikemesh_sealing_node_reachable", text, labels=["key", "name"])
         for contact in stats.sealing.contacts:
             is_reachable = math.nan if contact.is_reachable is None else float(contact.is_reachable)
             sealers.add_metric([contact.id, contact.name], is_reachable)

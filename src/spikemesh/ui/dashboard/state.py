@@ -82,6 +82,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[Notice, ...] = ()
     """The current notices besides `health`."""
     sealers: tuple[SealerRow, ...] = ()
+    sealers_heading: str = ""
     is_running: bool = False
     id: str = ""
     name: str = ""
@@ -101,7 +102,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     guest: dict[str, float] | None = None
     """On a guest, the numeric fields of `GuestStatistics`."""
     aggregator: dict[str, float] | None = None
-    """On a sealer of a public run, the numeric fields of `AggregatorStatistics`."""
+    """On an aggregator, the numeric fields of `AggregatorStatistics`."""
     metrics: dict[str, float] = {}
     """The numbers that the latest training step has reported, by name."""
     numbers: dict[str, float] = {}
@@ -216,6 +217,7 @@ def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -
         color=color,
         warnings=tuple(map(_prepare_notice, warnings)),
         sealers=tuple(sealers),
+        sealers_heading=stats.sealer_title.plural.capitalize(),
         is_running=is_running,
         id=stats.id[:ID_DIGITS],
         name=sanitize_line(stats.name),

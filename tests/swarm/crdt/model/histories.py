@@ -108,7 +108,7 @@ class _Story:
             self.world.seal(self.rng.choice(sealers))
 
     def publish_aggregate(self) -> None:
-        """Let two nodes aggregate the updates of some guests. A dishonest node signs an aggregate even if it is no sealer."""
+        """Let two nodes sign an aggregate of some guests. A dishonest node does so even if it is no aggregator."""
         for node in self.rng.sample(self.nodes, 2):
             if node.is_sealer or node in self.dishonest:
                 guests = self.rng.sample(GUESTS, self.rng.randint(1, 2))

@@ -126,9 +126,10 @@ def _replace_key(folder: Path) -> None:
     note = "" if old_key_path is None else f". Its old key is saved as {old_key_path.name}"
     print(f"{folder} now has the identity {new_identity.id.hex()}{note}")
     if old_id in roster.sealers:
-        command = f"spikemesh admin sealer FOLDER {new_identity.id.hex()}"
-        print(f"the new key is not a sealer. The admin can name it with: {command}")
-        print(f"and remove the old one with: spikemesh admin sealer FOLDER {old_id.hex()} --remove")
+        title = roster.genesis.sealer_title
+        command = f"{title.command} FOLDER {new_identity.id.hex()}"
+        print(f"the new key is not {title.with_article}. The admin can name it with: {command}")
+        print(f"and remove the old one with: {title.command} FOLDER {old_id.hex()} --remove")
     if old_id in roster.banned and not roster.genesis.is_public:  # The ban has also revoked its invite.
         print(f"get a new ticket, and start it with: spikemesh join TICKET --folder {quote_path(folder)}")
     else:

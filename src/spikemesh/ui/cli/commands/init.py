@@ -126,7 +126,8 @@ def init(
     not start training. To start the first node, use `spikemesh join FOLDER` afterward.
 
     You become the run's admin, who can invite and ban workers and undo their updates. Back up the admin key, whose
-    path this command prints. Your node is the run's only sealer until you name others with `spikemesh admin sealer`.
+    path this command prints. The run depends on your node until you let others stand in for it (see `spikemesh admin
+    --help`).
 
     A public run also gets a site: one folder with its page and its installer, which you upload to any static host.
     Use `spikemesh site` to say on that page who you are.

@@ -99,7 +99,9 @@ def join(
         typer.Option("--set", help="Any option that `spikemesh config --help` lists.", metavar="NAME=VALUE"),
     ] = None,
     train: Annotated[bool | None, _advanced(help="Train, or only store, forward and seal updates.")] = None,
-    link: Annotated[str | None, _advanced(help="A sealer's Mbit/s, which limit its guests.", metavar="DOWN/UP")] = None,
+    link: Annotated[
+        str | None, _advanced(help="An aggregator's Mbit/s, which limit its guests.", metavar="DOWN/UP")
+    ] = None,
     eval_data: Annotated[str | None, _advanced(help="Private text for screening guests.", metavar="DATASET")] = None,
     bind: Annotated[str | None, _advanced(help="UDP address to listen on.", metavar="IP:PORT")] = None,
     relay: Annotated[list[str] | None, _advanced(help="Your own relay, or none, or public.", metavar="URL")] = None,

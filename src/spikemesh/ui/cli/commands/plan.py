@@ -22,6 +22,7 @@ from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_MODELS, MEASURED_S
 from spikemesh.lm.presets import DEFAULT_PRESET, Preset, parse_overrides, with_budget
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_tokens
+from spikemesh.swarm.crdt.titles import get_sealer_title
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import (
     COLUMN_HELP,
@@ -57,14 +58,16 @@ def plan(
     workers: Annotated[int, typer.Option(min=1, max=10**9, help="Number of workers.")] = 10,
     public: Annotated[
         bool,
-        typer.Option("--public", help="Plan a public run, whose workers are guests. Sealers aggregate their updates."),
+        typer.Option(
+            "--public", help="Plan a public run, whose workers are guests. Aggregators combine their updates."
+        ),
     ] = False,
-    sealers: Annotated[
-        int | None, typer.Option(min=1, max=1000, help="Number of sealers of a public run. Default: 1.")
+    aggregators: Annotated[
+        int | None, typer.Option(min=1, max=1000, help="Number of aggregators of a public run. Default: 1.")
     ] = None,
     link: Annotated[
         str | None,
-        typer.Option(metavar="DOWN/UP", help="A sealer's download and upload speeds in Mbit/s. Default: 100/20."),
+        typer.Option(metavar="DOWN/UP", help="An aggregator's download and upload speeds in Mbit/s. Default: 100/20."),
     ] = None,
     mbit: Annotated[
         float,
@@ -116,10 +119,10 @@ def plan(
     from spikemesh.models.spiking.family import SpikingFamily
     from spikemesh.models.spiking.size import estimate_spiking_size
     from spikemesh.public.aggregator.traffic import HOME_LINK, parse_link
-    from spikemesh.ui.cli.render.public_plan import iter_capacity_rows, iter_public_advice, iter_sealer_rows
+    from spikemesh.ui.cli.render.public_plan import iter_aggregator_rows, iter_capacity_rows, iter_public_advice
 
     if not public:
-        refuse_options(context, ["sealers", "link"], "applies only to a public run (--public)")
+        refuse_options(context, ["aggregators", "link"], "applies only to a public run (--public)")
     if data:
         refuse_options(context, ["data_gb"], "has no effect with --data, which is measured")
     else:
@@ -139,7 +142,7 @@ def plan(
         refuse_unused_overrides(configs, overrides)
         check_round_length(configs, public=public)
     with usage_errors("--link"):
-        sealer_link = HOME_LINK if link is None else parse_link(link)
+        aggregator_link = HOME_LINK if link is None else parse_link(link)
 
     dataset = None
     if data_gb is not None:
@@ -162,8 +165,8 @@ def plan(
         tokens_per_s=tokens_per_s,
         restore_gb=NodeConfig().restore_gb,
         is_public=public,
-        num_sealers=sealers or 1,
-        link=sealer_link,
+        num_aggregators=aggregators or 1,
+        link=aggregator_link,
     )
     result = plan_run(configs, scenario)
     spiking = estimate_spiking_size(configs.model) if is_spiking else None
@@ -174,12 +177,14 @@ def plan(
     name = escape_name(str(preset if is_spiking else model))
     size = format_model_size(result.size.num_weights, result.size.num_parameters)
     print(f"{name}: {size}, {format_count(workers, 'guest' if public else 'worker')} at {mbit:g} Mbit/s")
+    public_sections = {}
+    if public:
+        public_sections["Capacity"] = iter_capacity_rows(configs, result)
+        public_sections["Each aggregator"] = iter_aggregator_rows(result)
     sections = {
         "The model": _iter_model_rows(result, spiking),
         "Each node": _iter_node_rows(result),
-        **(
-            {"Capacity": iter_capacity_rows(configs, result), "Each sealer": iter_sealer_rows(result)} if public else {}
-        ),
+        **public_sections,
         "The run": _iter_run_rows(result),
         "Measured speedups": _iter_speedup_rows(result),
         "Inputs": _iter_input_rows(result),
@@ -268,7 +273,9 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     on_cpu = format_bytes(size.train_bytes)
     following = format_bytes(size.follower_bytes)
     yield "host memory", f"{with_gpu} with a GPU, {on_cpu} on a CPU, {following} without training"
-    yield "  sealers", f"{format_bytes(size.scoring_bytes)} more while they score the validation set, which needs torch"
+    title = get_sealer_title(is_public=plan.scenario.is_public)
+    scoring = format_bytes(size.scoring_bytes)
+    yield f"  {title.plural}", f"{scoring} more while they score the validation set, which needs torch"
     yield "disk", f"{format_bytes(plan.disk_bytes)}, or {format_bytes(plan.follower_disk_bytes)} without training"
     yield "  restore points", format_bytes(plan.restore_bytes)
     dataset = plan.scenario.dataset
@@ -277,13 +284,11 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "  without updates", f"{format_bytes(size.folder_bytes)} (weights, their sums and the training state)"
     traffic = format_bytes(plan.traffic_bytes)
     update = format_bytes(plan.update_bytes)
-    if plan.sealers is None:
+    if plan.aggregator is None:
         yield "traffic per round", f"{traffic} down and on average as much up ({update} per update)"
     else:
-        yield (
-            "traffic per round",
-            f"{traffic} of aggregates down, and up to as much up, including its update of {update}",
-        )
+        upload = f"up to as much up, including its update of {update}"
+        yield "traffic per round", f"{traffic} of aggregates down, and {upload}"
     if dataset is None:
         yield "  dataset", "not included, and neither is its cache. Pass --data or --data-gb"
     else:
@@ -329,7 +334,8 @@ def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "time to join", format_duration(timing.join_s) if math.isfinite(timing.join_s) else "never catches up"
     away = format_duration(timing.sealers_away_s)
     budget_gb = plan.budget_bytes / 1e9
-    yield "sealers may be away", f"{away} (more if every node's keep-gb is above {budget_gb:.3g})"
+    title = get_sealer_title(is_public=plan.scenario.is_public)
+    yield f"{title.plural} may be away", f"{away} (more if every node's keep-gb is above {budget_gb:.3g})"
 
 
 def _iter_speedup_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:

@@ -76,7 +76,9 @@ def _require_organizer(run: RunFolder) -> None:
 
     roster = read_records(run.path).roster
     if run.read_node_id() not in roster.sealers and load_admin_key(roster.genesis) is None:
-        raise SpikemeshError("only the admin's node or a sealer can write the site, because its ticket leads there.")
+        raise SpikemeshError(
+            "only the admin's node or an aggregator can write the site, because its ticket leads there."
+        )
 
 
 def print_gaps(run: RunFolder, draft: Draft, path: Path) -> None:

@@ -52,8 +52,9 @@ MAX_SCREENED = 5
 
 ROLES = {
     "sealer": "sealer; this node seals updates",
+    "aggregator": "aggregator; this node screens and combines the updates of guests",
     "member": "member",
-    "guest": "guest; a sealer screens your updates and publishes them in its aggregates",
+    "guest": "guest; an aggregator screens your updates and adds them to the model",
     "follower": "follower; without an invite, this node cannot contribute",
     "invited": "waiting for the admin's confirmation of this node's invite",
     "revoked": "revoked; the admin has revoked the invite {invite}, so this node only follows the run",
@@ -159,11 +160,9 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
     names = {peer.id: f"{peer.id[:10]} {peer.name}".strip() for peer in stats.peers}
     names[stats.id] = "you"
     num_workers = format_count(stats.num_workers, "worker")
-    aggregates = (
-        f"; {stats.num_aggregated_updates} in {format_count(stats.num_aggregates, 'aggregate')}"
-        if stats.num_aggregates
-        else ""
-    )
+    aggregates = ""
+    if stats.num_aggregates:
+        aggregates = f"; {stats.num_aggregated_updates} in {format_count(stats.num_aggregates, 'aggregate')}"
     yield "updates", f"{stats.num_trained_updates} by {num_workers}, {stats.num_own_updates} yours{aggregates}"
     if stats.workers:
         shares = []
@@ -193,7 +192,7 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
         yield "", f"{names[peer.id]}, {peer.version or 'unknown version'}{route}: {sync_state} {age} ago"
 
     for index, contact in enumerate(stats.sealing.contacts):
-        label = "sealers" if index == 0 else ""
+        label = stats.sealer_title.plural if index == 0 else ""
         name = f"{contact.id[:10]} {contact.name}".strip()
         state = describe_contact(contact, stats.id, is_running=is_running)
         yield label, f"{name}: {state}" if state else name
@@ -226,8 +225,8 @@ def _build_aggregator_rows(aggregator: AggregatorStatistics) -> Iterator[tuple[s
     guests = f"{aggregator.num_guests} known, {aggregator.num_established} established"
     queued = format_count(aggregator.num_queued, "update")
     yield "guests", f"{guests}; {queued} queued, {format_count(aggregator.num_aggregates, 'aggregate')} published"
-    places = f"{aggregator.num_taken_slots} of {aggregator.num_slots} taken, {aggregator.num_waiting} waiting"
-    yield "places", f"{places} (assuming {aggregator.link} Mbit/s down/up, see `join --link`)"
+    slots = f"{aggregator.num_taken_slots} of {aggregator.num_slots} taken, {aggregator.num_waiting} waiting"
+    yield "slots", f"{slots} (assuming {aggregator.link} Mbit/s down/up, see `join --link`)"
     if aggregator.num_recent:
         yield "work used", aggregator.describe_use()
     screened = [guest for guest in aggregator.screened if guest.is_current]
@@ -259,7 +258,8 @@ def _build_resource_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
 def _build_validation_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     if not stats.validation_curve:
         if stats.budget_tokens is not None:  # An attached model has neither.
-            yield "validation", "pending; a sealer with a validation set starts scoring within an hour of training"
+            scorer = stats.sealer_title.with_article
+            yield "validation", f"pending; {scorer} with a validation set starts scoring within an hour of training"
         return
     point = stats.validation_curve[-1]
     model = f"after {format_tokens(point.num_tokens)} tokens"

@@ -30,7 +30,7 @@ def ticket(
 
     The ticket is a secret. It includes this node's invite, so whoever has it can change the model. To give each person
     a ticket that you can revoke, use `spikemesh admin invite`. In a public run, the ticket includes no invite and
-    makes its holder a guest, so you can post it anywhere. Its holder waits until a sealer is online.
+    makes its holder a guest, so you can post it anywhere. Its holder waits until an aggregator is online.
     """
     if invite is not None and no_invite:
         raise typer.BadParameter("pass either --invite or --no-invite, not both")

@@ -33,8 +33,6 @@ from spikemesh.utils.units import (
 
 MAX_LISTED_GUESTS = 20
 
-MEMBER_POINT_HINT = "Ask for the file, and pass it to `--restore` of `spikemesh admin sealer`"
-
 
 def format_time_since(time_s: float) -> str:
     """Say how long ago a Unix time was. It comes from another node's clock, which may be ahead."""
@@ -102,7 +100,7 @@ def _is_harmless(outcome: Outcome) -> bool:
 
 def _describe_preview(preview: Outcome) -> Iterator[str]:
     if preview.added_sealers:
-        yield f"this names the sealer {', '.join(preview.added_sealers)}"
+        yield f"this names the {preview.sealer_title.noun} {', '.join(preview.added_sealers)}"
     elif preview.changes:
         yield from _describe_changes(preview, "this changes")
     else:
@@ -112,6 +110,7 @@ def _describe_preview(preview: Outcome) -> Iterator[str]:
 
 
 def _describe_removal(preview: Outcome) -> Iterator[str]:
+    title = preview.sealer_title
     yield from _describe_state(preview)
     if preview.excluded_keys:
         yield f"this excludes {_format_keys(preview.excluded_keys)}"
@@ -122,9 +121,9 @@ def _describe_removal(preview: Outcome) -> Iterator[str]:
     if preview.kept_keys:
         yield f"the invite's other users stay members: {_format_keys(preview.kept_keys)}"
     if preview.removed_sealers:
-        yield f"this removes the sealer {_format_keys(preview.removed_sealers)}, for good"
+        yield f"this removes the {title.noun} {_format_keys(preview.removed_sealers)}, for good"
     if preview.removes_own_sealer:
-        yield "warning: this removes YOUR OWN NODE as a sealer"
+        yield f"warning: this removes YOUR OWN NODE as {title.with_article}"
     yield from _describe_unseen_sealers(preview)
     yield from _describe_sum(preview)
     removed = format_count(preview.num_removed_updates, "update")
@@ -180,30 +179,33 @@ def _describe_state(preview: Outcome) -> Iterator[str]:
 
 
 def _describe_unseen_sealers(outcome: Outcome) -> Iterator[str]:
+    title = outcome.sealer_title
     if outcome.unseen_sealers and outcome.revoked_invites:
         keys = _format_keys(outcome.unseen_sealers)
-        yield f"these sealers stay, and the run does not know which invite they have: {keys}"
+        yield f"these {title.plural} stay, and the run does not know which invite they have: {keys}"
         yield "if one belongs to the same person, ban it by its key"
     elif outcome.unknown_sealers and (outcome.added_sealers or outcome.removed_sealers):
         keys = _format_keys(outcome.unknown_sealers)
-        yield f"this node has never heard from these sealers, so check that their keys are right: {keys}"
+        yield f"this node has never heard from these {title.plural}, so check that their keys are right: {keys}"
 
 
 def _describe_sum(preview: Outcome) -> Iterator[str]:
+    hint = f"Ask for the file, and pass it to `--restore` of `{preview.sealer_title.command}`"
     if preview.wrong_sum_signer is not None:
         yield f"this node has found a wrong sum, signed by {preview.wrong_sum_signer[:ID_DIGITS]}"
     if preview.to_initial_weights:
         yield "it has no restore point from before that, so this returns to the INITIAL WEIGHTS: all training is lost"
-        yield f"a member may have a better point. {MEMBER_POINT_HINT}"
+        yield f"a member may have a better point. {hint}"
     elif preview.restore_point is not None:
         yield f"this returns to the restore point {escape_name(preview.restore_point)}"
     elif preview.removed_sealers and preview.num_unchecked_updates:
         unchecked = format_count(preview.num_unchecked_updates, "update")
         yield f"this node could not check the sum of the first {unchecked}, so a forgery in it would stay"
-        yield f"a member may have the model from before one. {MEMBER_POINT_HINT}"
+        yield f"a member may have the model from before one. {hint}"
 
 
 def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
+    title = outcome.sealer_title
     if outcome.excluded_keys or outcome.unpublished_keys:
         yield f"excluded {_format_keys(outcome.excluded_keys + outcome.unpublished_keys)}"
     if outcome.revoked_invites:
@@ -217,11 +219,11 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
     if outcome.changes and _is_harmless(outcome):  # Otherwise the preview has said this.
         yield from _describe_changes(outcome, "changed")
     if outcome.added_sealers:
-        yield f"named the sealer {', '.join(outcome.added_sealers)}"
+        yield f"named the {title.noun} {', '.join(outcome.added_sealers)}"
     if outcome.removed_sealers:
-        yield f"removed the sealer {_format_keys(outcome.removed_sealers)}"
+        yield f"removed the {title.noun} {_format_keys(outcome.removed_sealers)}"
     if outcome.added_sealers or outcome.removed_sealers:
-        yield f"the run now has {format_count(len(outcome.sealers), 'sealer')}"
+        yield f"the run now has {format_count(len(outcome.sealers), title.noun)}"
     yield from _describe_unseen_sealers(outcome)
     if outcome.to_initial_weights:
         yield "returned to the initial weights"

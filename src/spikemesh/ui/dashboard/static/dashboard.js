@@ -71,6 +71,7 @@ function showSealers() {
     element("li", {}, labelNode("span", sealer.id, sealer.name), " ", element("span", {}, sealer.state)),
   );
   byId("sealers-section").hidden = !items.length;
+  byId("sealers-heading").textContent = state.node.sealers_heading;
   showItems("sealers", items);
 }
 
@@ -80,8 +81,8 @@ function showGuest() {
   if (!guest) return;
   const nextCredit =
     isRunning && guest.credit_in_s != null
-      ? [`within ${formatDuration(Math.max(1, guest.credit_in_s))}`, "if the sealer uses your update"]
-      : [NO_VALUE, "not until this node trains for a sealer"];
+      ? [`within ${formatDuration(Math.max(1, guest.credit_in_s))}`, "if the aggregator uses your update"]
+      : [NO_VALUE, "not until this node trains for an aggregator"];
   showFacts("guest", [
     ["Your credit", formatCount(guest.num_credited_tokens), "tokens"],
     ["Next credit", ...nextCredit],
@@ -95,11 +96,12 @@ function showAggregator() {
   const { aggregator, is_running: isRunning } = state.node;
   byId("aggregator-section").hidden = !aggregator;
   if (!aggregator) return;
+  const slotsTaken = `${aggregator.num_taken_slots} of ${aggregator.num_slots}`;
   showFacts("aggregator", [
     ["Round", formatDuration(aggregator.round_s), isRunning && `ends in ${formatDuration(aggregator.round_left_s)}`],
     isRunning && ["Updates queued", whole.format(aggregator.num_queued), "for the next aggregate"],
     ["Aggregates published", whole.format(aggregator.num_aggregates)],
-    isRunning && ["Places taken", `${aggregator.num_taken_slots} of ${aggregator.num_slots}`, `${aggregator.num_waiting} waiting`],
+    isRunning && ["Slots taken", slotsTaken, `${aggregator.num_waiting} waiting`],
     ["Guests known", whole.format(aggregator.num_guests), `${whole.format(aggregator.num_established)} established`],
     aggregator.num_recent && ["Work used", formatPercent(aggregator.num_recent_used / aggregator.num_recent), "recently"],
   ]);
@@ -130,7 +132,8 @@ function showNode() {
     numbers.budget_tokens && `${counted}of ${formatCount(numbers.budget_tokens)}`,
     node.eta_s && `${formatDuration(node.eta_s)} left`,
   ];
-  const numTrainedUpdates = (numbers.num_updates ?? 0) - (numbers.num_aggregates ?? 0) + (numbers.num_aggregated_updates ?? 0);
+  const numTrainedUpdates =
+    (numbers.num_updates ?? 0) - (numbers.num_aggregates ?? 0) + (numbers.num_aggregated_updates ?? 0);
   const [validatedTokens, validationLoss] = state.validation_curve.points.at(-1) ?? [];
   showFacts("totals", [
     validatedTokens && ["Validation loss", formatLoss(validationLoss), `bpb at ${formatCount(validatedTokens)} tokens`],

@@ -1,7 +1,7 @@
 """`spikemesh admin` and its subcommands, which invite members and moderate a run.
 
-This module only parses and prints, and `run.admin` does the work. `steer`, `sealer`, `ban`, `retract` and `rollback`
-go through `Run`, which shows a preview before it signs the decision. `LANGUAGE_MODEL` supplies the functions that need
+This module only parses and prints, and `run.admin` does the work. The commands that have a preview
+go through `Run`, which shows it before it signs the decision. `LANGUAGE_MODEL` supplies the functions that need
 the model, such as measuring the held-out loss.
 
 `run.admin.commands` is imported inside the functions that use it, because it needs the optional `node` dependencies,
@@ -47,6 +47,18 @@ admin = typer.Typer(
     no_args_is_help=True,
 )
 
+NODE_KEY_ARGUMENT = typer.Argument(
+    metavar="KEY",
+    help="The node's key, which its owner finds in the row `node` of `spikemesh status`. The first digits suffice for "
+    "a member that your node knows.",
+)
+REMOVE_OPTION = typer.Option("--remove", help="Take this role away from the node. That is permanent.")
+RESTORE_OPTION = typer.Option(
+    metavar="POINT",
+    help="With --remove, also return to this restore point: a path from `spikemesh status`, or a file that a member "
+    "has sent you.",
+)
+
 
 def _open_run(folder: Path, *, yes: bool) -> Run:
     """Return a run that shows a preview before it signs a decision, and asks for confirmation if necessary."""
@@ -82,29 +94,42 @@ admin.command(cls=Subcommand)(steer)
 
 
 @admin.command(cls=Subcommand)
-def sealer(
+def aggregator(
     folder: Annotated[Path, FOLDER_ARGUMENT],
-    key: Annotated[
-        str,
-        typer.Argument(
-            metavar="KEY",
-            help="The node's key, which its owner finds in the row `node` of `spikemesh status`. The first digits "
-            "suffice for a member that your node knows.",
-        ),
-    ],
-    remove: Annotated[bool, typer.Option("--remove", help="Remove this sealer. That is permanent.")] = False,
-    restore: Annotated[
-        str | None,
-        typer.Option(
-            metavar="POINT",
-            help="With --remove, also return to this restore point: a path from `spikemesh status`, or a file that a "
-            "member has sent you.",
-        ),
-    ] = None,
+    key: Annotated[str, NODE_KEY_ARGUMENT],
+    remove: Annotated[bool, REMOVE_OPTION] = False,
+    restore: Annotated[str | None, RESTORE_OPTION] = None,
     force: Annotated[bool, OUTDATED_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
 ) -> None:
-    """Let a member's node seal updates and aggregate those of guests, or end that.
+    """In a public run, let a node screen and combine guests' updates, or end that.
+
+    The run continues without the admin while any aggregator is online. An aggregator is trusted with the weights, but
+    cannot invite, ban or roll back. If your node has found a wrong sum, removing an aggregator also returns to your
+    newest restore point from before it. Only the run's admin can name or remove aggregators.
+
+    \b
+    Examples:
+      spikemesh admin aggregator my-run 3fa85c01d2
+      spikemesh admin aggregator my-run 3fa85c01d2 --remove
+      spikemesh admin aggregator my-run 3fa85c01d2 --remove --restore from-alice.zip
+    """
+    _check_removal_options(remove=remove, restore=restore, force=force)
+    run = _open_run(folder, yes=yes)
+    outcome = run.remove_aggregator(key, restore=restore, force=force) if remove else run.add_aggregator(key)
+    print_outcome(outcome, folder)
+
+
+@admin.command(cls=Subcommand)
+def sealer(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    key: Annotated[str, NODE_KEY_ARGUMENT],
+    remove: Annotated[bool, REMOVE_OPTION] = False,
+    restore: Annotated[str | None, RESTORE_OPTION] = None,
+    force: Annotated[bool, OUTDATED_OPTION] = False,
+    yes: Annotated[bool, YES_OPTION] = False,
+) -> None:
+    """In a private run, let a member's node seal updates, or end that.
 
     The run continues without the admin while any sealer is online. A sealer is trusted with the weights, but cannot
     invite, ban or roll back. If your node has found a wrong sum, removing a sealer also returns to your newest restore
@@ -116,11 +141,15 @@ def sealer(
       spikemesh admin sealer my-run 3fa85c01d2 --remove
       spikemesh admin sealer my-run 3fa85c01d2 --remove --restore from-alice.zip
     """
-    if not remove and (restore is not None or force):
-        raise typer.BadParameter("--restore and --force apply only with --remove.")
+    _check_removal_options(remove=remove, restore=restore, force=force)
     run = _open_run(folder, yes=yes)
     outcome = run.remove_sealer(key, restore=restore, force=force) if remove else run.add_sealer(key)
     print_outcome(outcome, folder)
+
+
+def _check_removal_options(*, remove: bool, restore: str | None, force: bool) -> None:
+    if not remove and (restore is not None or force):
+        raise typer.BadParameter("--restore and --force apply only with --remove.")
 
 
 @admin.command(cls=Subcommand)
@@ -131,16 +160,18 @@ def members(
     ] = False,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
-    """List a run's members and guests, their updates, the sealers and the invites.
+    """List a run's members and guests, their roles and updates, and the invites.
 
-    A node appears here once it has published an update or is a sealer. Its name and its tokens come from its updates,
-    and it chooses them itself, so identify a person by their invite.
+    A node appears here once it has published an update, or the admin has given it a role. Its name and its tokens come
+    from its updates, and it chooses them itself, so identify a person by their invite.
 
-    A guest appears once a sealer has used one of its updates. Its reputation is near 0 if its updates are noise, and
-    decides whether it is established, which frees it from the limits on new keys. Both are as of the last aggregate
-    that lists the guest. On a sealer, `spikemesh status` shows the current reputation of those whom it screens out.
+    A guest appears once an aggregator has used one of its updates. Its reputation is near 0 if its updates are noise,
+    and decides whether it is established, which frees it from the limits on new keys. Both are as of the last aggregate
+    that lists the guest. On an aggregator, `spikemesh status` shows the current reputation of those whom it screens
+    out.
     """
-    result = read_members(RunFolder.open_existing(folder))
+    run = RunFolder.open_existing(folder)
+    result = read_members(run)
     if as_json:
         print_json(result)
         return
@@ -162,7 +193,8 @@ def members(
     print_table(("key", "name", "role", "invite", *counts, "last update"), rows, right=counts)
     if guests := [member for member in result.members if _is_guest(member)]:
         _print_guests(guests, len(guests) if all_guests else MAX_LISTED_GUESTS)
-    print(f"\nsealers: {', '.join(key[:ID_DIGITS] for key in result.sealers) or 'none'}")
+    title = run.read_genesis().sealer_title
+    print(f"\n{title.plural}: {', '.join(key[:ID_DIGITS] for key in result.sealers) or 'none'}")
     print(f"active invites: {escape_name(', '.join(result.active_invites)) or 'none'}")
     if result.revoked_invites:
         print(f"revoked invites: {escape_name(', '.join(result.revoked_invites))}")
@@ -218,7 +250,7 @@ def log(
 
     Each row shows who published an update, when, its size, and how it changed the loss. For the built-in model, that is
     in bits per byte (bpb). Pass an update's ID to `spikemesh admin retract` or `spikemesh admin rollback`. An aggregate
-    is the sum of some guests' updates, which a sealer has published. `--json` lists that sealer and all guests.
+    is the sum of some guests' updates. `--json` lists the node that has published it, and all its guests.
 
     \b
     Example:
@@ -255,7 +287,7 @@ def _format_row(entry: LogEntry, loss_scale: float, *, measure: bool) -> tuple[o
     loss = "" if entry.loss_nats is None else f"{loss_scale * entry.loss_nats:.4g}"
     worker = entry.worker[:ID_DIGITS]
     name = entry.name
-    if entry.guests is not None:  # Next to these names, the sealer's key would be taken for a guest's, and banned.
+    if entry.guests is not None:  # Next to these names, the signer's key would be taken for a guest's, and banned.
         worker = f"(aggregate of {format_count(len(entry.guests), 'guest')})"
         name = format_names([guest.name or guest.key[:ID_DIGITS] for guest in entry.guests])
     return (
@@ -298,10 +330,10 @@ def ban(
     Banning a key also revokes its invite, because the banned person could otherwise return with a new key. The other
     keys stay members if your node has an update that they have published under that invite. Anyone else who has its
     ticket needs a new one. If the invite belongs to one person, ban the invite.
-    Banning a sealer also removes it, like `spikemesh admin sealer --remove`.
+    A node that seals updates or combines those of guests also loses that role.
 
-    Guests' updates are added up in aggregates, which can only be removed as a whole. For a guest or a sealer, --retract
-    therefore also removes other guests' work, and the command first lists whose.
+    Guests' updates are added up in aggregates, which can only be removed as a whole. For a guest or an aggregator,
+    --retract therefore also removes other guests' work, and the command first lists whose.
 
     To undo the damage that an update has done, also use `spikemesh admin rollback`. Only the run's admin can ban.
 
@@ -381,8 +413,8 @@ def rollback(
 def sync(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
     """Exchange updates with peers and buckets once, and exit.
 
-    On a sealer, this also seals all updates, which frees the workers' disk budgets. If your run uses only a
-    bucket and your node is rarely running, run this command regularly, for example from cron.
+    If your node may seal updates, this also seals them all, which frees the workers' disk budgets. If your run uses
+    only a bucket and your node is rarely running, run this command regularly, for example from cron.
 
     \b
     Example:

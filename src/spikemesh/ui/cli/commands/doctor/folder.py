@@ -166,7 +166,7 @@ def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
         training = plan_device(TrainingSetup(config=config), genesis)
     if genesis.is_public and (identity := load_identity(run)):
         roster = read_records(run.path).roster
-        if identity.id in roster.sealers:  # Even without training, a sealer needs the model's code and text.
+        if identity.id in roster.sealers:  # Even without training, this node needs the model's code and text.
             make_screening_model(genesis, config, is_sealer=True, settings=roster.settings)
     check_join(run.path, genesis, state_bytes=training.state_bytes if training else None, config=config)
     yield ok("capacity", f"the memory and the disk suffice to {'train' if training else 'store'} this run's model")

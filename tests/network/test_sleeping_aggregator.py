@@ -1,4 +1,4 @@
-"""A ticket that was posted before the run's first start outlives the sleep, death and moves of its only sealer."""
+"""A ticket that was posted before the run's first start outlives the sleep, death and moves of its only aggregator."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def is_paused(guest: NodeProcess) -> bool:
     return bool(reason and reason.code == Code.PAUSED_FOR_AGGREGATOR)
 
 
-def test_guests_find_a_sealer_that_returns_with_another_address_and_relay(lab: Lab, tmp_path: Path) -> None:
-    homes = [lab.host(name, nat=True) for name in ("sealer", "guest", "newcomer")]
+def test_guests_find_an_aggregator_that_returns_with_another_address_and_relay(lab: Lab, tmp_path: Path) -> None:
+    homes = [lab.host(name, nat=True) for name in ("aggregator", "guest", "newcomer")]
     network = homes[0].public.rpartition(".")[0]
-    # The last byte of the sealer's address is 2 at first, and rises with each move.
+    # The last byte of the aggregator's address is 2 at first, and rises with each move.
     east = RelayProcess(lab.host("east"), f"{network}.4=1.5")
     west = RelayProcess(lab.host("west"), f"{network}.2=1.5", f"{network}.3=1.5")
-    spikemesh.create(tmp_path / "sealer", preset="tiny", public=True, tokens="20M", overrides={"outer.round_s": 4})
-    ticket = get_public_ticket(RunFolder(tmp_path / "sealer"))
+    spikemesh.create(tmp_path / "aggregator", preset="tiny", public=True, tokens="20M", overrides={"outer.round_s": 4})
+    ticket = get_public_ticket(RunFolder(tmp_path / "aggregator"))
     (tmp_path / "posted").mkdir()
     (tmp_path / "posted" / TICKET_NAME).write_text(ticket)
 
@@ -67,44 +67,46 @@ def test_guests_find_a_sealer_that_returns_with_another_address_and_relay(lab: L
         wait_for(lambda: count_credit(node) >= before + 2, f"the credit of the {node.name}")
 
     def wait_for_home(relay: RelayProcess) -> None:
-        wait_for(lambda: decode_ticket(sealer.wait_for_ticket()).peers[0].relay_url == relay.url, "the home relay")
+        wait_for(lambda: decode_ticket(aggregator.wait_for_ticket()).peers[0].relay_url == relay.url, "the home relay")
 
     with ExitStack() as stack:
         for relay in (east, west):
             relay.start()
             stack.callback(relay.kill)
-        sealer = make_node(homes[0], "--no-train", "--bind", "0.0.0.0:4433")
+        aggregator = make_node(homes[0], "--no-train", "--bind", "0.0.0.0:4433")
         guest = make_node(homes[1], "--set=nice=0")
         newcomer = make_node(homes[2], "--set=nice=0")
-        swarm = stack.enter_context(LocalSwarm([sealer, guest, newcomer]))
-        sealer.start(str(sealer.folder.path))
+        swarm = stack.enter_context(LocalSwarm([aggregator, guest, newcomer]))
+        aggregator.start(str(aggregator.folder.path))
         wait_for_home(east)
         guest.start(ticket)
         wait_for_new_work(guest)
 
-        assert sealer.pid is not None
-        os.kill(sealer.pid, signal.SIGSTOP)
+        assert aggregator.pid is not None
+        os.kill(aggregator.pid, signal.SIGSTOP)
         wait_for(lambda: is_paused(guest), "the pause")
         newcomer.start(serve_on_loopback(stack, homes[2], tmp_path / "posted"))
         wait_for(lambda: "waiting for the run" in newcomer.log_path.read_text(), "the newcomer's notice")
         newcomer.request_stop()
         newcomer.wait_until_stopped()
         lab.change_address(homes[0])
-        os.kill(sealer.pid, signal.SIGCONT)
+        os.kill(aggregator.pid, signal.SIGCONT)
         wait_for_new_work(guest)
 
-        sealer.kill()
+        aggregator.kill()
         wait_for(lambda: is_paused(guest), "the pause")
         newcomer.start(str(newcomer.folder.path))
         wait_for(lambda: newcomer.log_path.read_text().count("waiting for the run") >= 2, "the newcomer's notice")
         lab.change_address(homes[0])
-        for path in list(sealer.folder.path.rglob("peers.json")):  # The guest has to find the sealer, not the reverse.
+        for path in list(
+            aggregator.folder.path.rglob("peers.json")
+        ):  # The guest has to find the aggregator, not the reverse.
             path.unlink()
-        sealer.start(str(sealer.folder.path))
+        aggregator.start(str(aggregator.folder.path))
         wait_for_home(west)
         wait_for_new_work(guest)
         wait_for_new_work(newcomer)
 
         # This opens the node's fixed port twice, and dials peers that are gone.
         swarm.stop()
-        run(*get_program(homes[0]), "admin", "steer", str(sealer.folder.path), "--tokens", "30M", "--yes")
+        run(*get_program(homes[0]), "admin", "steer", str(aggregator.folder.path), "--tokens", "30M", "--yes")
