@@ -282,7 +282,7 @@ def make_members(workers: Sequence[Trainer], inner_steps: int) -> list[Volunteer
 
 
 def make_aggregators(task: Task, model: ScreeningModel, count: int) -> list[Aggregator]:
-    """Create aggregators whose rounds take `inner_steps`. Real ones do not coordinate, so their rounds are staggered."""
+    """Create aggregators whose rounds take `inner_steps`. Real ones do not coordinate, so these are staggered."""
     round_steps = task.train_config.inner_steps
     aggregators = []
     seqs = Counter[bytes]()

@@ -63,7 +63,7 @@ def test_advice_after_a_spike(losses: list[float], change: dict | None, advice: 
     """The points are 100 tokens apart, and the change lies between the second and the third."""
     curve = make_curve(losses)
     changes = [] if change is None else [SettingsChange(number=1, num_tokens=250, text="", **change)]
-    fields = {"screening": None, "num_tokens": 999, "num_banned_tokens": 0}
+    fields = {"aggregator": None, "num_tokens": 999, "num_banned_tokens": 0}
     notice = find_divergence(SimpleNamespace(validation_curve=curve, changes=changes, learning_rate=0.3, **fields))
     assert advice == (notice and (notice.fields["to_tokens"], notice.fields["learning_rate"]))
 
@@ -83,7 +83,7 @@ def test_advice_if_screening_has_prevented_the_spike(reason: str, is_advised: bo
         validation_curve=[],
         changes=[SettingsChange(number=1, num_tokens=250, text="", old_learning_rate=0.02)],
         learning_rate=2.0,
-        screening=SimpleNamespace(num_recent=20, num_recent_used=2, main_reason=reason),
+        aggregator=SimpleNamespace(num_recent=20, num_recent_used=2, main_reason=reason),
         num_tokens=300,
         num_banned_tokens=0,
     )

@@ -69,7 +69,7 @@ def test_private_run_has_no_aggregators(tmp_path: Path, run: Run, options: tuple
 def test_problems_and_metrics_of_a_public_run_say_aggregator(role: str) -> None:
     finding = AuditFinding(finding="sealer_not_removed", key=KEY)
     sealing = replace(make_troubled_sealing("ada"), findings=(finding,), due_s=60.0)
-    stats = make_statistics(role=role, is_public=True, sealing=sealing, num_waiting=1, stored_bytes=10**10)
+    stats = replace(make_statistics(), role=role, is_public=True, sealing=sealing, num_waiting=1, stored_bytes=10**10)
     lines = [str(notice) for notice in find_notices(stats)]
     lines += [f"{name} {text}" for name, _, text in list_metrics(stats)]
     output = "\n".join(lines)
