@@ -39,7 +39,7 @@ def test_only_members_and_proven_guests_are_named() -> None:
     members.append(make_member(5, "member", 0, num_updates=0))
     members.append(make_member(6, "guest", 2, standing="no longer established"))
     workers, num_others = select_credited(members)
-    assert [worker.name for worker in workers] == ["guest3", "guest2", "guest6", "sealer1", "member1"]
+    assert [worker.name for worker in workers] == ["guest3", "guest2", "guest6", "sealer1", "aggregator1", "member1"]
     assert num_others == 1
 
 

@@ -166,7 +166,7 @@ def test_retraction_removes_whole_aggregates_and_says_whose_work_goes(
     before = apply(TWO_SEALERS, *AGGREGATES, *steps)
     outcome = compare(before, decide(before, action).records)
     assert {bytes.fromhex(guest.key): guest.num_tokens for guest in outcome.removed_guests} == lost
-    assert ("aggregated work" in outcome.risks) == has_bystanders
+    assert ("guests' work" in outcome.risks) == has_bystanders
 
     after = apply(before, action, Seal(ADA))
     assert Counter(before.counts) - Counter(after.counts) == lost

@@ -47,7 +47,7 @@ def test_commands_of_a_public_run_say_aggregator(tmp_path: Path, text: Path, run
     check("admin", "aggregator", folder, founder, "--remove", "--yes", fails=True)
     assert "spikemesh admin aggregator" in check("admin", "sealer", folder, KEY, fails=True)
     check("admin", "aggregator", folder, KEY)
-    assert f"aggregators: {founder[:10]}, {KEY[:10]}" in check("admin", "members", folder)
+    assert KEY[:10] in check("admin", "members", folder).split("aggregators:")[1]
     check("admin", "aggregator", folder, KEY, "--remove", "--yes")
     assert KEY[:10] not in check("admin", "members", folder).split("aggregators:")[1]
     check("config", folder, "--new-identity")

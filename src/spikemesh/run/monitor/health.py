@@ -298,7 +298,7 @@ def _iter_admin_problems(stats: NodeStatistics) -> Iterator[Notice]:
             Code.WRONG_SUM,
             f"the key {sealing.wrong_sum_signer[:ID_DIGITS]} has signed a model that is not the sum of its updates. "
             f"It may have built on another {title.noun}'s mistake",
-            hint=f"The admin should remove the {title.noun} at fault with `{command} --remove`, or return to an "
+            hint=f"The admin should remove the {title.noun} at fault with `{title.format_removal()}`, or return to an "
             f"earlier restore point with {ROLLBACK}.",
             key=sealing.wrong_sum_signer,
         )
@@ -309,7 +309,7 @@ def _iter_admin_problems(stats: NodeStatistics) -> Iterator[Notice]:
             "because it lacks some of the updates. That is normal after losing contact, but can also hide a forgery",
             hint="Compare the model with this node's pinned restore points, using `spikemesh eval POINT --data TEXT` "
             "or your own code on their export. If it is damaged, the admin should run "
-            f"`{command} --remove --restore POINT`.",
+            f"`{title.format_removal()} --restore POINT`.",
             key=sealing.unchecked_sum_signer,
         )
     if sealing.has_other_members and not sealing.contacts:  # Rival decisions can remove all sealers.
@@ -352,7 +352,7 @@ def _describe_finding(found: AuditFinding, title: SealerTitle) -> Notice:
         case "sealer_not_removed":
             code = Code.SEALER_NOT_REMOVED
             text = f"the key {key} is no longer {title.with_article}, but the model may still build on its seals"
-            hint = f"The admin should remove it again with `{title.command} FOLDER KEY --remove`."
+            hint = f"The admin should remove it again with `{title.format_removal()}`."
         case "sealed_after_ban":
             code = Code.SEALED_AFTER_BAN
             text = f"updates of {key}, up to {update}, were sealed after the admin had excluded that key"

@@ -164,7 +164,7 @@ class RestoreKeeper:
         title = self._context.ledger.genesis.sealer_title
         if is_wrong_sum:
             change = "a manifest has a model that is not the sum of its updates"
-            hint = f"Ask the admin to remove its signer with `{title.command} FOLDER KEY --remove`."
+            hint = f"Ask the admin to remove its signer with `{title.format_removal()}`."
         else:
             change = f"updates were discarded, by the admin key or in a race between {title.plural}"
             hint = (

@@ -28,6 +28,10 @@ class SealerTitle:
     def command(self) -> str:
         return f"spikemesh admin {self.noun}"
 
+    def format_removal(self, key: str = "KEY") -> str:
+        """Return the command that takes the role away from the node with this key."""
+        return f"{self.command} FOLDER {key} --remove"
+
 
 SEALER = SealerTitle(noun="sealer", with_article="a sealer", plural="sealers", verb="seals")
 AGGREGATOR = SealerTitle(noun="aggregator", with_article="an aggregator", plural="aggregators", verb="combines")

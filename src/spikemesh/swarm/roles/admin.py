@@ -113,7 +113,7 @@ def check_reset(records: RecordSet, sum_check: SumCheck, earlier: RecordSet | No
     if wrong is not None and (earlier is None or earlier.manifest.rank >= wrong.rank):
         raise ModerationError(
             f"this would build on the wrong sum that {wrong.signer.hex()[:10]} has signed.",
-            hint=f"Remove that {title.noun} with `{title.command} FOLDER KEY --remove`, or roll back to a restore "
+            hint=f"Remove that {title.noun} with `{title.format_removal()}`, or roll back to a restore "
             "point from before it, which you can list with `spikemesh status FOLDER`.",
         )
     if not force and records.roster.highest_reset > records.manifest.body.reset:

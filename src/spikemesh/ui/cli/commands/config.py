@@ -129,7 +129,7 @@ def _replace_key(folder: Path) -> None:
         title = roster.genesis.sealer_title
         command = f"{title.command} FOLDER {new_identity.id.hex()}"
         print(f"the new key is not {title.with_article}. The admin can name it with: {command}")
-        print(f"and remove the old one with: {title.command} FOLDER {old_id.hex()} --remove")
+        print(f"and remove the old one with: {title.format_removal(old_id.hex())}")
     if old_id in roster.banned and not roster.genesis.is_public:  # The ban has also revoked its invite.
         print(f"get a new ticket, and start it with: spikemesh join TICKET --folder {quote_path(folder)}")
     else:
