@@ -80,7 +80,7 @@ class Code(StrEnum):
     BRANCH_DISCARDED = auto()
     MODEL_SCORED = auto()
 
-    # Events of the admin, sealers and guests
+    # Events of the admin, sealers, aggregators and guests
     DECISIONS_NOT_APPLIED = auto()
     UPDATE_RETRACTED = auto()
     UPDATES_REMOVED = auto()

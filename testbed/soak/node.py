@@ -49,8 +49,8 @@ MODEL = replace(
     estimate_typical_costs=None,
 )
 
-FAVORITE_VARIABLE = "SOAK_FAVORITE_SEALER"
-"""The key of the sealer that a guest asks first. Otherwise, chance could leave the witness without guests."""
+FAVORITE_VARIABLE = "SOAK_FAVORITE_AGGREGATOR"
+"""The key of the aggregator that a guest asks first. Otherwise, chance could leave the witness without guests."""
 
 CACHED_PAGES = 2
 NUM_FINGERPRINTS = 16
@@ -58,7 +58,7 @@ NUM_FINGERPRINTS = 16
 
 
 class Attempt(msgspec.Struct):
-    """An update that a trainer has handed to its node, or an aggregate that a sealer has signed."""
+    """An update that a trainer has handed to its node, or an aggregate that the node has signed."""
 
     body: Update
     delta: bytes
@@ -146,7 +146,7 @@ if __name__ == "__main__":
     join.LANGUAGE_MODEL = MODEL
     public.make_screening_model = lambda *_: TOY.screening
     favorite = bytes.fromhex(os.environ[FAVORITE_VARIABLE])
-    choice.rank_aggregators = lambda sealers, _: sorted(sealers, key=lambda key: (key != favorite, key))
+    choice.rank_aggregators = lambda aggregators, _: sorted(aggregators, key=lambda key: (key != favorite, key))
     log_own_aggregates()
     instrument(cheap=True)
     training_side.make_worker = make_worker

@@ -98,7 +98,7 @@ async def test_newcomer_waits_all_night_and_restarts_without_arguments(founder: 
     await asyncio.sleep(NIGHT_S)
     assert 0.9 <= guest.count(Code.WAITING_FOR_RUN) * REMINDER_PERIOD_S / NIGHT_S <= 1
     assert page.call_count <= NIGHT_S / PAGE_PERIOD_S
-    with pytest.raises(TicketError, match="waiting for a sealer"):
+    with pytest.raises(TicketError, match="waiting for an aggregator"):
         RunFolder.open_existing(find_default_folder())
     await guest.stop()
 

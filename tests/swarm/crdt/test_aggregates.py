@@ -83,7 +83,7 @@ def test_entries_credit_their_guests_and_tokens_count_once(steps: tuple[Seal, ..
     assert records.get_latest(derive_aggregate_key(FOUNDER)) == second.body
     assert [records.find_max_seq(key) for key in (GUS, FOUNDER, derive_aggregate_key(FOUNDER))] == [9, 1, 2]
     assert {bytes.fromhex(member.key): (member.role, member.standing) for member in list_members(records)} == {
-        FOUNDER: ("sealer", None),
+        FOUNDER: ("aggregator", None),
         GUS: ("guest", "no longer established"),
         HAL: ("guest", "new"),
         IDA: ("guest", "new"),
@@ -166,7 +166,7 @@ def test_retraction_removes_whole_aggregates_and_says_whose_work_goes(
     before = apply(TWO_SEALERS, *AGGREGATES, *steps)
     outcome = compare(before, decide(before, action).records)
     assert {bytes.fromhex(guest.key): guest.num_tokens for guest in outcome.removed_guests} == lost
-    assert ("aggregated work" in outcome.risks) == has_bystanders
+    assert ("guests' work" in outcome.risks) == has_bystanders
 
     after = apply(before, action, Seal(ADA))
     assert Counter(before.counts) - Counter(after.counts) == lost
