@@ -126,7 +126,6 @@ class Code(StrEnum):
     TOKENIZER_UNSUITED = auto()
     PROGRESS_UPDATE = auto()
     RAN_OUT_OF_MEMORY = auto()
-    JOINED_WITH_OTHER_DATA = auto()
     OWN_UPDATE_WITHHELD = auto()
     OWN_UPDATE_UNUSED = auto()
     ROUND_DISCARDED = auto()

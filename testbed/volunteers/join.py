@@ -27,7 +27,7 @@ import psutil
 from blake3 import blake3
 
 from spikemesh.diloco.hook import StepHook
-from spikemesh.diloco.rounds.regressions import Evaluate
+from spikemesh.diloco.rounds.held_out_loss import Evaluate
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm import worker as training_side
 from spikemesh.lm.dataset import STANDARD_LIBRARY, RunDataset, encode_run_dataset

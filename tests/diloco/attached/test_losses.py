@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 import spikemesh
-from spikemesh.diloco.rounds import regressions
+from spikemesh.diloco.rounds.held_out_loss import LossMonitor
 from spikemesh.notices import Code, Notice
 from testbed import hang
 from tests.diloco.attached.support import LOOPBACK, Loop
@@ -59,12 +59,8 @@ def find_rises(folder: Path) -> list[Notice]:
     return [notice for notice in (worker.notices if worker else ()) if notice.code == Code.LOSS_RISEN]
 
 
-def has_ada_trained_alone(folder: Path) -> bool:
-    return any(rise.fields["num_lone_updates"] and rise.fields["names"][0] == "ada" for rise in find_rises(folder))
-
-
 @pytest.mark.parametrize("is_split", [True, False])
-def test_worker_that_waits_in_close_notices_who_trains_on_alone(
+def test_worker_that_waits_in_close_notices_a_rise(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, run: Run, *, is_split: bool
 ) -> None:
     """The order of the updates depends on the machine. On a small held-out batch, some orders look harmful."""
@@ -88,7 +84,7 @@ def test_worker_that_waits_in_close_notices_who_trains_on_alone(
             ada.train(200)
             if is_split:
                 hang.wait_until(
-                    lambda: has_ada_trained_alone(folder),
+                    lambda: bool(find_rises(folder)),
                     lambda: find_rises(folder),
                     lambda: ada.train(10),
                 )
@@ -99,14 +95,11 @@ def test_worker_that_waits_in_close_notices_who_trains_on_alone(
     final_warnings = find_logged(caplog, Code.FINAL_LOSS_RISEN)
     if is_split:
         (rise,) = rises
-        for notice in (rise, *final_warnings):
-            assert notice.fields["names"][0] == "ada" and notice.fields["num_lone_updates"]
-            assert not notice.fields["is_seen_by_all"], "the cause is different data"
         mine.model.eval()
         assert rise.fields["loss"] == pytest.approx(mine.compute_loss().item(), rel=1e-4)
         assert rise.text in " ".join(run("status", folder)[1].split())
     else:
-        assert not rises and not find_logged(caplog, Code.LOSS_RISEN, Code.JOINED_WITH_OTHER_DATA)
+        assert not rises and not find_logged(caplog, Code.LOSS_RISEN)
     assert len(final_warnings) == is_split
 
 
@@ -121,11 +114,10 @@ def test_workers_taking_turns_are_warned(tmp_path: Path, caplog: pytest.LogCaptu
     ada = Classifier("ada", SECOND_HALF if is_split else MIXED, batch_norm=True)
     with ada.attach(swarm.invite(), folder=tmp_path / "ada", buckets=buckets):
         ada.train(100)
-    assert len(find_logged(caplog, Code.JOINED_WITH_OTHER_DATA)) == is_split
 
     caplog.clear()
     mine.attach(folder, buckets=buckets).close()
-    assert bool(find_logged(caplog, Code.FINAL_LOSS_RISEN)) == has_ada_trained_alone(folder) == is_split
+    assert bool(find_logged(caplog, Code.FINAL_LOSS_RISEN)) == bool(find_rises(folder)) == is_split
     if is_split:
         swarm.run.rollback(next(entry.id for entry in swarm.run.log() if entry.name == "ada"))
         assert not find_rises(folder)
@@ -134,7 +126,7 @@ def test_workers_taking_turns_are_warned(tmp_path: Path, caplog: pytest.LogCaptu
 def test_final_weights_are_measured_although_no_check_is_due(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(regressions.RegressionDetector, "is_check_due", False)
+    monkeypatch.setattr(LossMonitor, "is_check_due", False)
     mine = Classifier("me", FIRST_HALF)
     ada = Classifier("ada", SECOND_HALF)
     with mine.attach(tmp_path / "mine") as swarm:
@@ -144,6 +136,5 @@ def test_final_weights_are_measured_although_no_check_is_due(
             ada.train(100)
         hang.wait_until(lambda: len(swarm.run.log()) == len(other.run.log()), swarm.run.log)
     (rise,) = swarm.run.statistics().worker.notices
-    assert rise.code == Code.LOSS_RISEN and "ada" in rise.fields["names"]
+    assert rise.code == Code.LOSS_RISEN
     assert find_logged(caplog, Code.FINAL_LOSS_RISEN)
-    assert not find_logged(caplog, Code.JOINED_WITH_OTHER_DATA), "another worker was training"

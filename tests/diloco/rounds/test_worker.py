@@ -111,7 +111,6 @@ async def test_merged_model_is_measured_at_the_start_of_each_round(cluster: Clus
     await worker.run()
     (rise,) = worker.statistics().notices
     assert (rise.code, rise.fields["best_loss"], rise.fields["loss"]) == (Code.LOSS_RISEN, 2.0, 3.0)
-    assert (rise.fields["num_own_updates"], rise.fields["num_other_updates"]) == (3, 1)
 
 
 async def test_rebase_between_steps_preserves_the_local_update(cluster: Cluster) -> None:

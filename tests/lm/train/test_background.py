@@ -185,7 +185,7 @@ def test_background_trains_and_measures_like_the_foreground(make_session: MakeSe
     theirs = make_session(in_background=False).run()
     assert_same_training(ours, theirs, initial_weights)
     assert ours.learning_rates == theirs.learning_rates
-    our_losses, their_losses = ([point.loss_nats for point in s.worker.detector.losses] for s in (ours, theirs))
+    our_losses, their_losses = ([point.loss_nats for point in s.worker.loss_monitor.losses] for s in (ours, theirs))
     assert len(set(our_losses)) == CONFIG.num_updates and our_losses == pytest.approx(their_losses, abs=1e-5)
 
 

@@ -13,7 +13,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from spikemesh.diloco.rounds.regressions import Regression
 from spikemesh.notices import Code, Notice
 from spikemesh.public.status import AggregatorStatistics, GuestStatistics, ScreenedGuest
 from spikemesh.run.folder import RunFolder
@@ -27,7 +26,6 @@ from spikemesh.run.monitor.statistics import (
 )
 from spikemesh.ui.cli.commands.status import describe_state
 from spikemesh.utils.files.lock import folder_lock
-from spikemesh.utils.units import BITS_PER_BYTE
 from testbed.hang import HANG_S
 from tests.ui.cli.conftest import Run
 from tests.ui.demo.statistics import EQUAL, make_statistics, make_troubled_sealing
@@ -83,7 +81,11 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
             num_unpublished=2,
             notices=(
                 Notice(Code.UPDATE_NOT_MERGED, "info", "withheld: \x1b[2J" + "r" * 90),
-                Regression(best_loss=1.0, loss=2.0, num_others=1, names=(name,)).describe(BITS_PER_BYTE, Path("run")),
+                Notice.warning(
+                    Code.LOSS_RISEN,
+                    "the loss has risen from 1.443 bpb to 2.885 bpb",
+                    hint="Run `spikemesh admin log run --measure`.",
+                ),
             ),
         ),
         dataset=DatasetStatistics(

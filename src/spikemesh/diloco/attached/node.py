@@ -181,12 +181,12 @@ class AttachedNode:
         if not self._service.is_open:
             return
         self._hook.sync()
-        if self.learner.is_finishing and self._hook.job is None and self._service.worker.detector.is_check_due:
+        if self.learner.is_finishing and self._hook.job is None and self._service.worker.loss_monitor.is_check_due:
             self._check_merged_loss()
 
     def _check_merged_loss(self) -> None:
         with self._keep_evaluation_error():
-            self._service.worker.detector.check(self.learner.measure_loss)
+            self._service.worker.loss_monitor.check(self.learner.measure_loss)
 
     @contextlib.contextmanager
     def _keep_evaluation_error(self) -> Iterator[None]:
@@ -277,7 +277,7 @@ class AttachedNode:
             saved = self.folder.read_statistics()
             if saved is not None:
                 self.folder.write_statistics(msgspec.structs.replace(saved, worker=statistics))
-        rise = self._service.worker.detector.describe_regression()
+        rise = self._service.worker.loss_monitor.describe_rise()
         if rise is not None:
             log_notice(Notice.warning(Code.FINAL_LOSS_RISEN, f"at the end, {rise.text}", hint=rise.hint, **rise.fields))
 

@@ -7,5 +7,5 @@ Start with `worker.Worker`, which serves one training loop with the other module
     progress: Estimates how much of the budget the swarm has trained, for the learning rate.
     saved_state: The files that hold the training state.
     throughput: Measures the speed of training.
-    regressions: Notices that the merged model has become worse.
+    held_out_loss: Measures the merged model, and warns if its loss rises.
 """

@@ -3,7 +3,7 @@
 The loop runs in a thread of its own, and uses this service through `spikemesh.diloco.hook.StepHook`. The node never
 touches the model. It hands out merged weights, and receives updates, saved states and metrics.
 
-`Worker.rounds` does that exchange, and `Worker.detector` warns if the merged model's held-out loss rises. `Worker`
+`Worker.rounds` does that exchange, and `Worker.loss_monitor` warns if the merged model's held-out loss rises. `Worker`
 itself starts and stops the loop for `run/join.py`, and reports its progress for `spikemesh status`.
 """
 
@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from spikemesh.diloco.outer.result import StepReport
+from spikemesh.diloco.rounds.held_out_loss import MIN_CHECK_PERIOD_S, Evaluate, LossMonitor
 from spikemesh.diloco.rounds.manager import RoundManager
-from spikemesh.diloco.rounds.regressions import MIN_CHECK_PERIOD_S, Evaluate, RegressionDetector
 from spikemesh.diloco.rounds.throughput import ThroughputMeter
 from spikemesh.errors import DuplicateKey
 from spikemesh.notices import Code, Notice
@@ -92,7 +92,7 @@ class Worker:
         get_reader_status: Returns the current state of the dataset's reader.
         close: Ends whatever the loop keeps running between calls of `run`, such as a download.
         get_pause_reason: Returns the reason while training should pause, and None otherwise.
-        check_loss: Runs `RegressionDetector.check` in the loop's thread, after the loop has returned.
+        check_loss: Runs `LossMonitor.check` in the loop's thread, after the loop has returned.
         loss_unit: How to show the losses that the loop reports.
         check_metrics: Returns a notice for each problem that the metrics of the latest step show.
         restart_hint: How to continue after the node has stopped, if not with `spikemesh join`.
@@ -109,7 +109,7 @@ class Worker:
         get_reader_status: Callable[[], ReaderStatus] = ReaderStatus,
         close: Callable[[], None] = lambda: None,
         get_pause_reason: Callable[[], Notice | None] = lambda: None,
-        check_loss: Callable[[RegressionDetector], Awaitable[None]] | None = None,
+        check_loss: Callable[[LossMonitor], Awaitable[None]] | None = None,
         loss_unit: LossUnit = UNKNOWN_LOSS_UNIT,
         check_metrics: Callable[[Mapping[str, float]], Iterable[Notice]] = lambda _: (),
         restart_hint: str = "",
@@ -122,7 +122,7 @@ class Worker:
         self._round_start = _RoundStart()
         self._next_measurement_tokens = 0
         self._throughput = ThroughputMeter()
-        self.detector = RegressionDetector(node, folder, loss_unit)
+        self.loss_monitor = LossMonitor(node, folder, loss_unit)
         self._check_loss = check_loss
         self._check_metrics = check_metrics
         self._restart_hint = restart_hint
@@ -171,8 +171,8 @@ class Worker:
             await self._node.clock.sleep(MIN_CHECK_PERIOD_S)
 
     async def _check_loss_if_due(self) -> None:
-        if self._check_loss is not None and self.detector.is_check_due and not self.rounds.is_interrupted:
-            await self._check_loss(self.detector)
+        if self._check_loss is not None and self.loss_monitor.is_check_due and not self.rounds.is_interrupted:
+            await self._check_loss(self.loss_monitor)
 
     @property
     def is_training(self) -> bool:
@@ -182,7 +182,7 @@ class Worker:
     def statistics(self) -> WorkerStatistics:
         rounds = self.rounds
         totals = self._totals
-        losses = self.detector.losses
+        losses = self.loss_monitor.losses
         pause_reason = rounds.pause_reason or self._get_reader_status().wait_reason
         return WorkerStatistics(
             state="paused" if pause_reason else self._state,
@@ -232,7 +232,7 @@ class Worker:
             )
         yield from self._get_reader_status().notices
         yield from self._check_metrics(self._totals.metrics)
-        rise = self.detector.describe_regression()
+        rise = self.loss_monitor.describe_rise()
         # A guest with the run's data can neither have caused a rise by its choices, nor do anything about it.
         if rise is not None and (self._has_own_data or self._node.role != "guest"):
             yield rise
@@ -254,7 +254,7 @@ class Worker:
             num_tokens=totals.num_tokens - before.num_tokens,
             num_bytes=totals.num_bytes - before.num_bytes,
             num_downloaded_bytes=status.num_downloaded_bytes,
-            losses=self.detector.losses,
+            losses=self.loss_monitor.losses,
         )
 
     # --- In the loop's threads
@@ -273,7 +273,7 @@ class Worker:
         is_too_soon = self.rounds.is_guest and self._totals.num_tokens < self._next_measurement_tokens
         if rollback_id != last_start.rollback_id or (is_new_round and not is_too_soon):
             self._next_measurement_tokens = self._totals.num_tokens + (self.rounds.round_tokens or 0)
-            self.detector.start_round(evaluate, theta, self.rounds.records)
+            self.loss_monitor.measure(evaluate, theta, self.rounds.records)
         self._round_start = _RoundStart(
             rollback_id=rollback_id,
             round=self.rounds.num_completed,

@@ -1,4 +1,4 @@
-"""Test when the merged model counts as clearly worse than its best, and whom that is put down to."""
+"""Test when the merged model counts as clearly worse than its best."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from spikemesh.diloco.rounds.regressions import FILE_NAME, MAX_CHECK_TIME_FRACTION, RegressionDetector
+from spikemesh.diloco.rounds.held_out_loss import FILE_NAME, MAX_CHECK_TIME_FRACTION, LossMonitor
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.crdt import Record
@@ -21,8 +20,7 @@ from testbed.simulator.cluster import USER_PAUSE, Cluster, LimitedRounds
 from testbed.simulator.fixtures import THETA0, make_aggregate_update, make_entry, make_update, peer_id
 from testbed.simulator.guests import PUBLIC_GENESIS
 
-NAMES = ["me", "ada", "bob", "cy", "di", "\x1b[2J`rm`"]
-ME, ADA, BOB, CY, DI, HOSTILE = range(len(NAMES))
+ME, ADA, BOB = range(3)
 
 
 class Watched:
@@ -30,25 +28,25 @@ class Watched:
 
     def __init__(self, node: Node, folder: Path) -> None:
         self.node = node
-        self.detector = RegressionDetector(node, folder, BITS_PER_BYTE)
+        self.monitor = LossMonitor(node, folder, BITS_PER_BYTE)
         self.initial_loss = 5.0
 
-    def add(self, *workers: int, **fields: Any) -> list[Record]:
+    def add(self, *workers: int) -> list[Record]:
         """Merge one update by each of `workers`."""
         ledger = self.node.ledger
         added = []
         for worker in workers:
             number = len(ledger.records) + 1
-            defaults = {"clock": number, "rollback_id": ledger.manifest.body.rollback_id, "run_id": ledger.run_id}
-            record, delta = make_update(worker, number, name=NAMES[worker], **defaults | fields)
+            fields = {"clock": number, "rollback_id": ledger.manifest.body.rollback_id, "run_id": ledger.run_id}
+            record, delta = make_update(worker, number, **fields)
             added += ledger.insert([record], {record.body.delta_hash: delta})
         assert len(added) == len(workers)
         return added
 
     def measure(self, loss: float) -> Notice | None:
         """Return the warning, if there is one."""
-        self.detector.check(lambda theta: self.initial_loss if theta is THETA0 else loss)
-        return self.detector.describe_regression()
+        self.monitor.check(lambda theta: self.initial_loss if theta is THETA0 else loss)
+        return self.monitor.describe_rise()
 
 
 @pytest.fixture
@@ -82,7 +80,7 @@ def watched(cluster: Cluster, tmp_path: Path) -> AbstractAsyncContextManager[Wat
 async def test_only_a_clear_rise_above_the_best_counts(
     watched: Watched, tmp_path: Path, initial_loss: float, losses: list[float], is_attached: bool, is_worse: bool
 ) -> None:
-    watched.detector = RegressionDetector(watched.node, tmp_path, LossUnit() if is_attached else BITS_PER_BYTE)
+    watched.monitor = LossMonitor(watched.node, tmp_path, LossUnit() if is_attached else BITS_PER_BYTE)
     watched.initial_loss = initial_loss
     for loss in losses:
         watched.add(ADA)
@@ -90,52 +88,17 @@ async def test_only_a_clear_rise_above_the_best_counts(
     assert bool(warning) == is_worse
 
 
-@pytest.mark.parametrize(
-    ("workers", "fields", "cause"),
-    [
-        ([ME, BOB, ADA] + [ADA] * 4, {}, {"names": ("ada", "bob"), "num_lone_updates": 5, "is_seen_by_all": False}),
-        ([BOB] * 4, {"clock": 0}, {"names": ("bob",), "num_lone_updates": 4}),  # They arrive late, and sort first.
-        ([ADA, BOB, ADA, BOB, ADA], {"loss_change": -0.1}, {"num_lone_updates": 0, "is_seen_by_all": False}),
-        ([ADA, BOB, CY] * 2 + [DI, ME], {}, {"names": ("ada", "bob", "cy"), "num_others": 4, "num_own_updates": 1}),
-        ([ME] * 4, {}, {"num_others": 0, "num_own_updates": 4}),
-        ([ADA] * 4, {"loss_change": 0.2}, {"is_seen_by_all": True}),
-        ([HOSTILE], {}, {"names": ("[2Jrm",)}),
-    ],
-)
-async def test_cause_follows_from_the_updates_since_the_best(
-    watched: Watched, workers: list[int], fields: dict[str, Any], cause: dict[str, Any]
+@pytest.mark.parametrize("unit", [BITS_PER_BYTE, LossUnit()])
+async def test_warning_has_both_losses_and_a_command_that_works(
+    watched: Watched, tmp_path: Path, unit: LossUnit
 ) -> None:
-    watched.add(ADA, DI, DI, DI, ME, loss_change=-9.0)
+    watched.monitor = LossMonitor(watched.node, tmp_path, unit)
     watched.measure(2.0)
-    watched.add(*workers, **fields)
+    watched.add(ADA)
     warning = watched.measure(3.0)
-    assert warning is not None and warning.code == Code.LOSS_RISEN and warning.hint
-    assert {name: warning.fields[name] for name in cause} == cause
-
-
-@pytest.mark.parametrize(("workers", "is_simultaneous"), [([ADA, BOB, ME, ADA, BOB], True), ([ADA] * 5, False)])
-async def test_simultaneous_updates_may_have_overshot(
-    watched: Watched, workers: list[int], is_simultaneous: bool
-) -> None:
-    watched.measure(2.0)
-    watched.add(*workers, loss_change=-0.1)
-    text = str(watched.measure(3.0))
-    assert ("overshot" in text) == is_simultaneous
-    assert ("probably on different data" in text) != is_simultaneous
-
-
-@pytest.mark.genesis(PUBLIC_GENESIS)
-async def test_cause_names_the_guests_in_aggregates(cluster: Cluster, tmp_path: Path) -> None:
-    watched = Watched(await cluster.start(ME), tmp_path)
-    ledger = watched.node.ledger
-    watched.measure(2.0)
-    for seq, (guest, num_updates) in enumerate([(BOB, 1), (ADA, 2), (ADA, 3)], 1):
-        entry = make_entry(peer_id(guest), seq, num_updates, name=NAMES[guest])
-        record, delta = make_aggregate_update(ME, seq, [entry], run_id=ledger.run_id, clock=seq, loss_change=0.3)
-        ledger.insert([record], {record.body.delta_hash: delta})
-    cause = {"names": ("ada", "bob"), "num_own_updates": 0, "num_lone_updates": 5, "is_seen_by_all": True}
-    fields = watched.measure(3.0).fields
-    assert {name: fields[name] for name in cause} == cause
+    assert (warning.code, warning.fields) == (Code.LOSS_RISEN, {"best_loss": 2.0, "loss": 3.0})
+    assert "spikemesh admin log" in warning.hint
+    assert ("--measure" in warning.hint) == (unit is BITS_PER_BYTE)
 
 
 @pytest.mark.parametrize(("is_guest", "has_own_data"), [(True, False), (True, True), (False, False)])
@@ -146,7 +109,7 @@ async def test_guest_is_warned_only_if_it_brings_its_own_data(
     node = await (cluster.start(BOB, invite=None) if is_guest else cluster.start(BOB))
     worker = Worker(node=node, loop=lambda _: asyncio.sleep(0), folder=tmp_path, has_own_data=has_own_data)
     watched = Watched(node, tmp_path)
-    worker.detector = watched.detector
+    worker.loss_monitor = watched.monitor
     watched.measure(2.0)
     record, delta = make_aggregate_update(ME, 1, [make_entry(peer_id(ADA), 1)], run_id=node.ledger.run_id)
     node.ledger.insert([record], {record.body.delta_hash: delta})
@@ -160,14 +123,14 @@ async def test_warning_ends_as_soon_as_the_admin_removes_an_update(watched: Watc
     (harmful,) = watched.add(ADA)
     assert watched.measure(3.0)
     await watched.node.admin.apply(Retract((harmful.id,)))
-    assert watched.detector.describe_regression() is None
+    assert watched.monitor.describe_rise() is None
 
 
 @pytest.mark.parametrize("change", ["nothing", "data", "damage", "retraction", "rollback"])
 async def test_best_loss_survives_a_restart_unless_it_is_void(watched: Watched, tmp_path: Path, change: str) -> None:
     first, second = watched.add(ME, ME)
     watched.measure(2.0)
-    watched.detector = RegressionDetector(watched.node, tmp_path, BITS_PER_BYTE)
+    watched.monitor = LossMonitor(watched.node, tmp_path, BITS_PER_BYTE)
     admin = watched.node.admin
     assert admin is not None
     if change == "data":
@@ -193,12 +156,12 @@ async def test_finished_worker_measures_each_change_within_its_time_budget(watch
             times_s.append(node.clock.monotonic_s())
         return 1.0
 
-    async def check_loss(detector: RegressionDetector) -> None:
+    async def check_loss(monitor: LossMonitor) -> None:
         now_s = node.clock.monotonic_s()
         with pytest.MonkeyPatch.context() as patch:  # Virtual time stands still during a call.
             before = len(times_s)
             patch.setattr(node.clock, "monotonic_s", lambda: now_s + duration_s * (len(times_s) - before))
-            detector.check(evaluate)
+            monitor.check(evaluate)
 
     worker = Worker(
         node=node,
@@ -217,10 +180,10 @@ async def test_finished_worker_measures_each_change_within_its_time_budget(watch
         await asyncio.sleep(1)
     await asyncio.sleep(100)
     assert len(times_s) <= 2 + 100 * MAX_CHECK_TIME_FRACTION / duration_s
-    assert worker.detector.losses[-1].num_updates == 100
+    assert worker.loss_monitor.losses[-1].num_updates == 100
 
     pause[0] = USER_PAUSE
     watched.add(ADA)
     await asyncio.sleep(100)
-    assert worker.detector.losses[-1].num_updates == 100
+    assert worker.loss_monitor.losses[-1].num_updates == 100
     waiting.cancel()
