@@ -178,7 +178,7 @@ async def _fetch_decisions_from_bucket(bucket: BucketClient) -> Sequence[bytes]:
     wires = []
     free_bytes = MAX_ROSTER_BYTES
     for digest in await bucket.list_hashes(Folder.DECISIONS):
-        wire = await bucket.get(name_by_hash(Folder.DECISIONS, digest), free_bytes) or b""
+        wire = await bucket.get_or_request(name_by_hash(Folder.DECISIONS, digest), digest, free_bytes) or b""
         free_bytes -= len(wire)
         wires.append(wire)
     return wires

@@ -12,14 +12,15 @@ from msgspec.structs import replace
 
 from spikemesh.errors import TransportError
 from spikemesh.swarm.clock import run_inline
-from spikemesh.swarm.crdt import Manifest
+from spikemesh.swarm.crdt import Manifest, Record
 from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.sync.bucket.layout import format_rank
 from spikemesh.swarm.transport.bucket import Bucket
 from testbed.simulator.cluster import get_digests
-from testbed.simulator.fixtures import GENESIS, peer_id
+from testbed.simulator.fixtures import peer_id
+from tests.support.buffers import BUFFER_GENESIS, make_buffers, make_delta_with
 from tests.swarm.node.mesh import Mesh
 from tests.swarm.sync.test_bucket import FaultyBucket
 
@@ -28,7 +29,7 @@ MEMBER = 1
 NEWCOMER = 2
 
 WEIGHTS = random.Random(0).randbytes(2000)
-BUCKET_GENESIS = replace(GENESIS, init_hash=blake3(WEIGHTS).digest(), init_bytes=len(WEIGHTS))
+BUCKET_GENESIS = replace(BUFFER_GENESIS, init_hash=blake3(WEIGHTS).digest(), init_bytes=len(WEIGHTS))
 
 
 def flip(path: Path) -> None:
@@ -91,9 +92,9 @@ class BucketRun:
         admin = await self.start(ADMIN)
         await self.mesh.decide(BanKey(peer_id(7)))
         (decision,) = admin.ledger.roster.signed
-        covered = await self.mesh.publish(ADMIN, 50)
+        covered = [*await self.mesh.publish(ADMIN, 49), await self._publish_buffers(1)]
         snapshot = await self._seal(admin)
-        sealed = await self.mesh.publish(ADMIN, 2)
+        sealed = [*await self.mesh.publish(ADMIN), await self._publish_buffers(2)]
         newest = await self._seal(admin)
         tail = await self.mesh.publish(ADMIN, 2)
         await self.mesh.leave(ADMIN)
@@ -102,8 +103,10 @@ class BucketRun:
             "decision": [f"decisions/{blake3(decision.wire).hexdigest()}"],
             "manifest": [name_manifest(newest)],
             "page": [name_blob(page.hash) for page in newest.body.pages],
+            "buffers": [name_blob(newest.body.buffers.hash)],
             "snapshot": [name_manifest(snapshot, "snapshots")],
             "snapshot's page": [name_blob(page.hash) for page in snapshot.body.pages],
+            "snapshot's buffers": [name_blob(snapshot.body.buffers.hash)],
             "chunk": [name_blob(chunk.hash) for chunk in snapshot.body.chunks],
             "sealed delta": [name_blob(record.body.delta_hash) for record in sealed],
             "record": [f"updates/{record.id.hex()}" for record in tail],
@@ -116,6 +119,11 @@ class BucketRun:
             delete(self.folder / name)
         await self.join(MEMBER)
         assert self.has_converged(MEMBER)
+
+    async def _publish_buffers(self, count: int) -> Record:
+        delta = make_delta_with(make_buffers(count=count).encode(), count)
+        (record,) = await self.mesh.publish(ADMIN, delta=delta)
+        return record
 
     async def _seal(self, admin: Node) -> Manifest:
         await admin.sealer.seal()
@@ -139,6 +147,18 @@ class BucketRun:
         except TransportError as error:
             return str(error)
         return "\n".join(str(event) for event in self.mesh.find_events(NEWCOMER) if event.level != "debug")
+
+    async def join_with_help(self) -> bool:
+        """Let `NEWCOMER` try to join while the other nodes poll. Return whether it has converged."""
+        for _ in range(3):  # The genesis and the initial weights may each need another attempt.
+            if NEWCOMER not in self.mesh.nodes:
+                await self.try_to_join()
+                await self.poll(1)
+        return await self.poll(30, until=lambda: self.has_converged(NEWCOMER))
+
+    def request(self, name: str) -> None:
+        """Leave a request for a blob."""
+        self.bucket.inner.put(name.replace("blobs/", "wanted/"), b"?")
 
     def has_converged(self, number: int) -> bool:
         return number in self.mesh.nodes and get_digests(self.mesh.nodes[number]) == self.digests

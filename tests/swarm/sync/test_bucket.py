@@ -28,7 +28,7 @@ from tests.swarm.node.mesh import Mesh, add_bucket, through_bucket
 class FaultyBucket:
     """A bucket with random faults: partial uploads, stale listings, objects that appear late, and denied calls.
 
-    `log` lists all calls. `bytes_read` counts the bytes of whole downloads, and `bytes_checked` those of ranges.
+    `log` lists all calls. `bytes_read` counts the bytes of whole downloads.
     """
 
     def __init__(self, inner: Bucket, rng: random.Random, rate: float = 0.0) -> None:
@@ -38,7 +38,6 @@ class FaultyBucket:
         self.url = inner.url
         self.log: list[tuple[str, str]] = []
         self.bytes_read = 0
-        self.bytes_checked = 0
         self._old: dict[tuple[str, str], list[tuple[str, int]]] = {}
 
     def _fails(self, call: str, name: str) -> bool:
@@ -63,9 +62,7 @@ class FaultyBucket:
     def read_range(self, name: str, offset: int, length: int) -> bytes:
         if self._fails("range", name):
             return b""
-        data = self.inner.read_range(name, offset, length)
-        self.bytes_checked += len(data)
-        return data
+        return self.inner.read_range(name, offset, length)
 
     def put(self, name: str, data: bytes) -> None:
         if self._fails("put", name):

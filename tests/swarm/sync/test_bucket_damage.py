@@ -15,7 +15,6 @@ from tests.swarm.sync.bucket_run import (
     BucketRun,
     delete,
     flip,
-    name_manifest,
     truncate,
 )
 
@@ -27,8 +26,10 @@ NEEDED = (
     "decision",
     "manifest",
     "page",
+    "buffers",
     "snapshot",
     "snapshot's page",
+    "snapshot's buffers",
     "chunk",
     "sealed delta",
     "record",
@@ -60,24 +61,29 @@ async def test_matrix_has_every_kind_of_object(run: BucketRun, tmp_path: Path) -
 @pytest.mark.long
 @each_damage
 @pytest.mark.parametrize("kind", NEEDED)
-async def test_member_heals_an_object_before_anyone_needs_it(
+async def test_newcomer_gets_in_while_a_member_is_online(
     run: BucketRun, tmp_path: Path, kind: str, damage: Damage
 ) -> None:
+    """The member has the chunks, pages and buffers of only the newest manifest, and no delta that a snapshot covers."""
     await run.train()
-    path = tmp_path / run.kinds[kind][0]
-    intact = path.read_bytes()
-    new_snapshot = tmp_path / name_manifest(run.mesh.nodes[MEMBER].ledger.manifest, "snapshots")
-    damage(path)
+    for name in run.kinds[kind]:
+        damage(tmp_path / name)
+    assert await run.join_with_help()
 
-    def has_healed() -> bool:
-        if kind in ("chunk", "snapshot's page"):  # The member has only those of the newest manifest.
-            return new_snapshot.exists()
-        return path.exists() and path.read_bytes() == intact
-
-    assert await run.poll(200, until=has_healed)
     await run.mesh.stop(MEMBER)
-    assert str(tmp_path) not in await run.try_to_join()
-    assert run.has_converged(NEWCOMER)
+    await run.mesh.stop(NEWCOMER)
+    await run.join(NEWCOMER + 1)
+    assert run.has_converged(NEWCOMER + 1), "the bucket suffices again"
+
+
+@each_damage
+async def test_newcomer_gets_in_although_every_object_is_unusable(
+    run: BucketRun, tmp_path: Path, damage: Damage
+) -> None:
+    await run.train()
+    for name in run.read_objects():
+        damage(tmp_path / name)
+    assert await run.join_with_help()
 
 
 @pytest.mark.long
@@ -103,10 +109,7 @@ async def test_lone_reader_names_the_object_and_recovers_once_a_member_returns(
     assert {name for name in before if after[name] != before[name]} <= {run.kinds[kind][0]}
 
     await run.start(MEMBER)
-    await run.poll(10)
-    if NEWCOMER not in run.mesh.nodes:
-        await run.join(NEWCOMER)
-    assert await run.poll(100, until=lambda: run.has_converged(NEWCOMER))
+    assert await run.join_with_help()
 
 
 @pytest.mark.long

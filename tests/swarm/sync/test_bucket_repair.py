@@ -13,10 +13,13 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import TransportError
+from spikemesh.run.bootstrap import _fetch_decisions_from_bucket
+from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec.records import MAX_GENESIS_BYTES
 from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract
 from spikemesh.swarm.sync.bucket import repair
+from spikemesh.swarm.sync.bucket.client import BucketClient
 from testbed.simulator.cluster import get_digests
 from testbed.simulator.fixtures import peer_id
 from tests.swarm.sync.bucket_run import (
@@ -32,31 +35,69 @@ from tests.swarm.sync.bucket_run import (
 )
 
 
-async def test_idle_poll_makes_four_listings_and_at_most_one_read(run: BucketRun) -> None:
+@pytest.mark.parametrize("has_junk_request", [False, True])
+async def test_idle_poll_makes_four_listings_and_reads_nothing(run: BucketRun, has_junk_request: bool) -> None:
     await run.train()
     (backend,) = run.mesh.nodes[MEMBER].buckets
     await run.poll(1)
+    if has_junk_request:
+        run.request(name_blob(bytes(32)))
     run.bucket.log.clear()
     with mock.patch.object(backend, "sync", wraps=backend.sync) as sync:
         await run.poll(40)
-    num_polls = sync.call_count
     calls = Counter(call for call, _ in run.bucket.log)
-    assert calls.keys() == {"page", "range"}
-    assert calls["page"] <= 4 * num_polls and calls["range"] <= num_polls
+    assert calls.keys() == {"page"}
+    assert calls["page"] <= 4 * sync.call_count
 
 
-async def test_large_blob_is_sampled_in_ranges_at_a_bounded_rate(
-    run: BucketRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(repair, "SAMPLE_BYTES", len(WEIGHTS) // 4)
-    monkeypatch.setattr(repair, "SAMPLE_BYTES_PER_S", 50)
-    await run.start(ADMIN)
-    await run.poll(100)
-    assert 0 < run.bucket.bytes_checked <= 100 * 50 + 2 * repair.SAMPLE_BYTES
-    path = tmp_path / run.kinds["initial weights"][0]
-    for damaged in (WEIGHTS[:-1], WEIGHTS + b"x", bytes([WEIGHTS[0] ^ 1]) + WEIGHTS[1:]):
-        path.write_bytes(damaged)
-        assert await run.poll(1000, until=lambda: path.read_bytes() == WEIGHTS)
+async def test_nothing_is_requested_where_the_run_has_never_been(run: BucketRun) -> None:
+    assert await run.try_to_join()
+    assert run.list_calls("put") == []
+
+
+async def test_starting_node_requests_a_damaged_decision(run: BucketRun, tmp_path: Path) -> None:
+    """A newcomer to a public run does not start without the decisions, so no poll would request them."""
+    await run.train()
+    flip(tmp_path / run.kinds["decision"][0])
+    client = BucketClient(run.bucket, run_inline)
+    with pytest.raises(TransportError):
+        await _fetch_decisions_from_bucket(client)
+    await run.poll(1)
+    (decision,) = run.mesh.nodes[MEMBER].ledger.roster.signed
+    assert await _fetch_decisions_from_bucket(client) == [decision.wire]
+
+
+async def test_flood_of_requests_is_answered_a_few_at_a_time(run: BucketRun, tmp_path: Path) -> None:
+    admin = await run.start(ADMIN)
+    records = await run.mesh.publish(ADMIN, 3 * repair.MAX_WANTED)
+    await run.poll(2)
+    names = [name_blob(record.body.delta_hash) for record in records]
+    for name in names:
+        delete(tmp_path / name)
+        run.request(name)
+        run.request(name_blob(blake3(name.encode()).digest()))  # Junk does not use up the limit.
+    run.bucket.log.clear()
+    for num_polls in (1, 2, 3):
+        await admin.buckets[0].repair()
+        assert len(run.list_calls("range")) == len(run.list_calls("put")) == num_polls * repair.MAX_WANTED
+    assert sorted(run.list_calls("put")) == sorted(names)
+
+
+async def test_snapshot_that_keeps_being_deleted_is_uploaded_ever_more_rarely(run: BucketRun, tmp_path: Path) -> None:
+    """Each request names another delta, which the member does not have."""
+    await run.train()
+    member = run.mesh.nodes[MEMBER]
+    snapshot = name_manifest(member.ledger.manifest, "snapshots")
+    (chunk,) = (name_blob(chunk.hash) for chunk in member.ledger.manifest.body.chunks)
+    delete(tmp_path / run.kinds["snapshot"][0])
+    run.bucket.log.clear()
+    for name in run.kinds["covered delta"][1:]:
+        run.bucket.inner.delete(snapshot)
+        run.bucket.inner.delete(chunk)
+        run.request(name)
+        run.request(run.kinds["page"][0])  # This has the member notice that the snapshot is gone.
+        await member.buckets[0].repair()
+    assert 2 <= run.list_calls("put").count(chunk) <= 6
 
 
 async def test_false_requests_cost_no_upload(run: BucketRun) -> None:
@@ -66,7 +107,7 @@ async def test_false_requests_cost_no_upload(run: BucketRun) -> None:
     run.bucket.log.clear()
     for _ in range(8):
         for name in blobs:
-            run.bucket.inner.put(name.replace("blobs/", "wanted/"), b"?")
+            run.request(name)
         await run.poll(1)
     assert run.list_calls("put") == []
 
@@ -74,13 +115,13 @@ async def test_false_requests_cost_no_upload(run: BucketRun) -> None:
 async def test_large_blob_that_keeps_being_deleted_is_uploaded_ever_more_rarely(
     run: BucketRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(repair, "SAMPLE_BYTES", len(WEIGHTS) // 4)
+    monkeypatch.setattr(repair, "MAX_SMALL_BYTES", len(WEIGHTS) // 4)
     await run.start(ADMIN)
     (name,) = run.kinds["initial weights"]
     run.bucket.log.clear()
     for _ in range(64):
         run.bucket.inner.delete(name)
-        run.bucket.inner.put(name.replace("blobs/", "wanted/"), b"?")
+        run.request(name)
         await run.poll(1)
     assert 2 <= run.list_calls("put").count(name) <= 8
 
@@ -197,16 +238,18 @@ async def test_admin_who_is_no_member_repairs_the_bucket(run: BucketRun, tmp_pat
     assert not admin.context.is_member
     path = tmp_path / name_blob(admin.ledger.manifest.body.pages[0].hash)
     flip(path)
-    assert await run.poll(1000, until=lambda: blake3(path.read_bytes()).hexdigest() == path.name)
+    run.request(f"blobs/{path.name}")
+    assert await run.poll(3, until=lambda: blake3(path.read_bytes()).hexdigest() == path.name)
 
 
 async def test_oversized_genesis_does_not_stop_a_member(run: BucketRun, tmp_path: Path) -> None:
     await run.train()
     await run.mesh.stop(MEMBER)
     (tmp_path / "genesis").write_bytes(bytes(MAX_GENESIS_BYTES + 1))
-    await run.start(NEWCOMER)
-    assert run.has_converged(NEWCOMER)
-    assert await run.poll(20, until=lambda: (tmp_path / "genesis").stat().st_size < MAX_GENESIS_BYTES)
+    await run.start(MEMBER)
+    assert run.has_converged(MEMBER)
+    await run.try_to_join()
+    assert await run.poll(3, until=lambda: (tmp_path / "genesis").stat().st_size < MAX_GENESIS_BYTES)
 
 
 async def test_unreadable_file_does_not_hide_the_other_records(

@@ -5,7 +5,7 @@ one kind of object. Three tasks run side by side, so that none waits for another
 
 - One *polls*: it downloads what is new in the bucket, and uploads what the bucket lacks.
 - One uploads this node's own records, decisions and manifests as soon as they are signed.
-- One looks for damaged objects after each poll, and uploads them again.
+- One answers other nodes' requests for missing or damaged objects, after each poll.
 """
 
 from __future__ import annotations
@@ -53,15 +53,7 @@ class BucketBackend:
         self._records = BucketRecords(context, client, self._blobs, rng)
         self._decisions = BucketDecisions(context, client)
         self._manifests = BucketManifests(context, client, self._blobs, self._records.has_delta)
-        self._repair = BucketRepair(
-            context=context,
-            client=client,
-            blobs=self._blobs,
-            records=self._records,
-            decisions=self._decisions,
-            manifests=self._manifests,
-            rng=random.Random(rng.random()),  # It is also used in other threads.
-        )
+        self._repair = BucketRepair(context, client, self._blobs, self._records, self._manifests, rng)
 
         self._poll_lock = asyncio.Lock()
         self._is_upload_due = asyncio.Event()
@@ -133,7 +125,7 @@ class BucketBackend:
         await self._record_outcome(self._upload_state())
 
     async def repair(self) -> None:
-        """Upload some objects again that were reported or found damaged. This can be slow, so `sync` does not wait.
+        """Answer some requests for missing or damaged objects. This can be slow, so `sync` does not wait.
 
         Members do this. So does a node with the admin key that is no member, because it may be the only node that has
         the sum of a manifest that it has signed, for example for a rollback.

@@ -2,7 +2,7 @@
 
 Anyone who can write to the bucket can damage its objects, so the client limits the size of each read, and can check an
 object against its expected hash. A node that finds an object missing or damaged *requests* it: it writes a marker to
-`wanted/`, and a member that sees the marker uploads the object again.
+`wanted/`, and a member that sees the marker answers with the object or a new snapshot.
 
 The client also reads and writes the *genesis*, the run's definition, whose hash is the run's id.
 """
@@ -166,6 +166,14 @@ class BucketClient:
             await self._check_hash(name, data, digest)
         return data
 
+    async def get_or_request(self, name: str, digest: bytes, max_bytes: int) -> bytes | None:
+        """Like `get_verified`, but request a damaged object before raising `ObjectUnusable`."""
+        try:
+            return await self.get_verified(name, digest, max_bytes)
+        except ObjectUnusable:
+            await self.request(digest)
+            raise
+
     async def _check_hash(self, name: str, data: Blob, digest: bytes) -> None:
         if await self._offload(lambda: blake3(data).digest()) != digest:
             raise ObjectUnusable(self.locate(name), "damaged")
@@ -205,13 +213,13 @@ class BucketClient:
         return blob
 
     async def fetch_genesis(self, run_id: bytes) -> Genesis:
-        """Download the genesis whose hash is `run_id`. If it is damaged, request it and raise `ObjectUnusable`."""
-        try:
-            data = await self.get_verified(GENESIS, run_id, MAX_GENESIS_BYTES)
-        except ObjectUnusable:
-            await self.request(run_id)
-            raise
-        if data is None:  # The URL may be wrong, so nothing is written there.
+        """Download the genesis whose hash is `run_id`. If that fails, request it and raise `TransportError`."""
+        data = await self.get_or_request(GENESIS, run_id, MAX_GENESIS_BYTES)
+        if data is None:
+            # Without any blob either, the URL is probably wrong, so nothing is written there.
+            if await self._call(0, partial(self._objects.list_page, Folder.BLOBS, limit=1)):
+                await self.request(run_id)
+                raise ObjectUnusable(self.locate(GENESIS), "missing")
             raise TransportError(
                 f"run {run_id.hex()[:8]} was not found in {self}, because {self.locate(GENESIS)} is missing: check the "
                 "URL and ticket"

@@ -42,11 +42,6 @@ class BucketDecisions:
     def has_delivered(self, roster: Roster) -> bool:
         return not self._find_absent(roster)
 
-    def list_delivered(self) -> tuple[Decision, ...]:
-        """Return those of this node's decisions that the bucket lists."""
-        own = _hash_decisions(self._context.ledger.roster)
-        return tuple(decision for digest, decision in own.items() if digest in self._sizes)
-
     async def download(self) -> None:
         """List the folder, once per poll, and add the decisions that this node lacks."""
         self._backoff.start_poll()
@@ -80,10 +75,9 @@ class BucketDecisions:
         """Return a valid decision's bytes, or None. Report a damaged one, and ask the members to upload it again."""
         ledger = self._context.ledger
         try:
-            wire = await self._client.get_verified(name_by_hash(Folder.DECISIONS, digest), digest, MAX_ROSTER_BYTES)
+            wire = await self._client.get_or_request(name_by_hash(Folder.DECISIONS, digest), digest, MAX_ROSTER_BYTES)
         except ObjectUnusable as error:
             self._context.events.emit(describe_damaged_object(error.url, error.reason))
-            await self._client.request(digest)
             return None
         try:
             return decode_decision(wire or b"", ledger.genesis, run_id=ledger.run_id).wire

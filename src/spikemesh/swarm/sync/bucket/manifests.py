@@ -31,7 +31,7 @@ from spikemesh.swarm.sync.bucket.layout import (
     name_by_rank,
     parse_manifest_id,
 )
-from spikemesh.swarm.sync.bucket.needed import NeededObjects, list_changed_since, list_sealed_since, only_seals
+from spikemesh.swarm.sync.bucket.needed import list_changed_since, list_needed_blobs, list_sealed_since, only_seals
 from spikemesh.swarm.sync.downloader import BlobSource
 
 MAX_MANIFEST_READS = 16
@@ -55,7 +55,7 @@ class BucketManifests:
 
     Attributes:
         newest: The highest-ranking manifest in the bucket.
-        snapshot: The highest-ranking snapshot that the bucket has had. If it is lost, `repair` uploads it again.
+        snapshot: The highest-ranking snapshot in the bucket, as of the last `refresh_snapshot`.
     """
 
     def __init__(
@@ -117,10 +117,15 @@ class BucketManifests:
 
         # A bucket has only some chunks and deltas, so report only the failed downloads of blobs that it should have.
         if self._blobs.has_failures:
-            manifest = ledger.staging.manifest or ledger.manifest
-            with_history = manifest if self.is_newest(manifest) else None
-            needed = NeededObjects(newest=self.newest, snapshot=self.snapshot, manifest=with_history)
-            self._blobs.report_failures(await self._context.offload(lambda: [item.ref.hash for item in needed]))
+            needed = await self.list_needed(ledger.staging.manifest or ledger.manifest)
+            self._blobs.report_failures(ref.hash for ref in needed)
+
+    async def list_needed(self, manifest: Manifest) -> list[BlobRef]:
+        """Return the blobs that lead to the newest manifest, but without deltas unless `manifest` is that one."""
+        snapshot = self._get_body(self.snapshot)
+        newest = self._get_body(self.newest)
+        with_history = manifest if self.is_newest(manifest) else None
+        return await self._context.offload(list_needed_blobs, snapshot, newest, with_history)
 
     async def _find_newest(self, folder: Folder, known: SignedManifest | None) -> SignedManifest | None:
         """Return the highest-ranking valid manifest in `folder`. `known`, the last result, is not read again."""
@@ -147,10 +152,9 @@ class BucketManifests:
     async def _read(self, folder: Folder, file_name: str, manifest_id: bytes) -> SignedManifest | None:
         """Return a valid manifest, or None. Report a damaged one, and ask the members to upload it again."""
         try:
-            wire = await self._client.get_verified(f"{folder}/{file_name}", manifest_id, MAX_MANIFEST_BYTES)
+            wire = await self._client.get_or_request(f"{folder}/{file_name}", manifest_id, MAX_MANIFEST_BYTES)
         except ObjectUnusable as error:
             self._context.events.emit(describe_damaged_object(error.url, error.reason))
-            await self._client.request(manifest_id)
             return None
         try:
             signed = await self._context.catch_up.verify(wire or b"")
@@ -159,14 +163,8 @@ class BucketManifests:
         return signed if format_rank(signed.rank) == file_name else None
 
     async def refresh_snapshot(self) -> None:
-        found = await self._find_newest(Folder.SNAPSHOTS, self.snapshot)
+        self.snapshot = await self._find_newest(Folder.SNAPSHOTS, self.snapshot)
         self._has_listed_snapshots = True
-        if found is not None:
-            self._remember_snapshot(found)
-
-    def _remember_snapshot(self, signed: SignedManifest) -> None:
-        if self.snapshot is None or signed.rank > self.snapshot.rank:
-            self.snapshot = signed
 
     # --- Uploading
 
@@ -247,7 +245,7 @@ class BucketManifests:
 
     async def _publish_snapshot(self, manifest: Manifest) -> None:
         await self._client.put(name_by_rank(Folder.SNAPSHOTS, manifest.rank), manifest.signed.wire)
-        self._remember_snapshot(manifest.signed)
+        self.snapshot = manifest.signed
 
     def _get_body(self, signed: SignedManifest | None) -> ManifestBody:
         """Return a manifest's body. None stands for the run's first manifest, whose history is empty."""
