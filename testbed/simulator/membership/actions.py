@@ -66,7 +66,7 @@ class Actions:
     def choose(self, num_steps: int, *, has_rogue: bool) -> list[Callable[[], Awaitable[None]]]:
         weights = {
             self._publish: 9,
-            self._pool: 3,
+            self._aggregate: 3,
             self._attack: 2,
             self._race: 3,
             self._invite: 1,
