@@ -67,6 +67,24 @@ async def test_starting_node_requests_a_damaged_decision(run: BucketRun, tmp_pat
     assert await _fetch_decisions_from_bucket(client) == [decision.wire]
 
 
+@pytest.mark.parametrize("kind", ["chunk", "snapshot's page", "snapshot's buffers"])
+async def test_request_for_a_blob_that_the_member_has_deleted_is_answered_with_a_snapshot(
+    run: BucketRun, tmp_path: Path, kind: str
+) -> None:
+    await run.train()
+    (name,) = run.kinds[kind]
+    flip(tmp_path / name)
+    run.request(name)
+    member = run.mesh.nodes[MEMBER]
+    await member.buckets[0].repair()
+    await run.mesh.stop(MEMBER)
+
+    assert (tmp_path / name_manifest(member.ledger.manifest, "snapshots")).exists()
+    assert not any((tmp_path / "wanted").iterdir())
+    await run.join(NEWCOMER)
+    assert run.has_converged(NEWCOMER)
+
+
 async def test_flood_of_requests_is_answered_a_few_at_a_time(run: BucketRun, tmp_path: Path) -> None:
     admin = await run.start(ADMIN)
     records = await run.mesh.publish(ADMIN, 3 * repair.MAX_WANTED)
