@@ -4,8 +4,7 @@
 - `join` starts a node, from a ticket or from a node's existing folder.
 - `open` inspects or moderates a run without starting a node.
 
-A *run* is one model that is trained together. A *ticket* is a string that names a run and a way to reach it, and
-usually holds an invite. These functions train a language model. For your own training loop, see `attach`.
+These functions train a language model. For your own training loop, see `attach`.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ A compact spikemesh model file is such a checkpoint: its values may be quantized
 matrices follow from its config. This subpackage does not depend on any model, so `spikemesh.merge` supplies a
 `Converter`. Without one, compact files are refused.
 
-The *sources* of a merge are the checkpoints that it combines, and the *base* is the model that they were fine-tuned
-from. The *mask* file marks the elements at which the default method must not skip zeros.
+A merge's mask file marks the elements at which the default method must not skip zeros.
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
 """The merge engine: read each input tensor once, hash it, combine it with the others, and send the result to a sink.
 
 A *sink* receives the output bytes. `merge` passes one that writes them, and `verify` one that compares them with a
-file. The work is split into *tiles*, which are consecutive ranges of a flattened tensor. Each thread holds one tile per
-input, so memory use does not depend on the size of the model.
+file. The work is split into tiles. Each thread holds one tile per input, so memory use does not depend on the size of
+the model.
 
-Besides its inputs, a merge can read a *base*, from which the inputs were fine-tuned, and a *mask* file. The default
-merge method skips an input's value if the value is zero. With a base, it instead skips values that equal the base's
-value. The mask marks the elements at which no value is skipped.
+Besides its inputs, a merge can read a base model and a mask file. The default merge method skips an input's value if
+the value is zero. With a base, it instead skips values that equal the base's value. The mask marks the elements at
+which no value is skipped.
 
-The engine also computes the *content hash* of each file, a hash of its tensors. The output's metadata names the files
-by these hashes, so that the merge can be repeated.
+The engine also computes the content hash of each file. The output's metadata names the files by these hashes, so that
+the merge can be repeated.
 """
 
 from __future__ import annotations

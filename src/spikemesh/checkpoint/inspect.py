@@ -1,7 +1,7 @@
 """Compute per-tensor statistics of a checkpoint in a single pass and in bounded memory.
 
-This is the work behind `spikemesh inspect`. Threads read each tensor in pieces (*tiles*), and add every piece to the
-tensor's totals and to the checkpoint's two hashes.
+This is the work behind `spikemesh inspect`. Threads read each tensor in tiles, and add every tile to the tensor's
+totals and to the checkpoint's two hashes.
 """
 
 from __future__ import annotations

@@ -3,10 +3,9 @@
 A merge has two phases. `prepare_merge` opens the files, decides how to produce each output tensor, and refuses a
 meaningless merge. `Engine` then streams the data into a file or into memory. `preview` stops after the first phase.
 
-Every output stores a *recipe* in its metadata: the options, and the hashes and weights of its *sources*, which are the
-original checkpoints. When an output is an input to another merge, the new merge uses that output's sources in its
-place. Order, repetition and grouping therefore do not matter. For example, merge(merge(a, b), c) and merge(c, b, a, a)
-give the same bytes.
+Every output stores a recipe in its metadata. When an output is an input to another merge, the new merge uses that
+output's sources in its place. Order, repetition and grouping therefore do not matter. For example, merge(merge(a, b),
+c) and merge(c, b, a, a) give the same bytes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The merge recipe: everything that determines the output of a merge.
 
-A recipe lists the *sources* (the original checkpoints), their merge weights, the merge method and the options. It names
-each source, and any *base* from which they were fine-tuned, by its *content hash*, a hash of its tensors. Every merged
-file stores its recipe in its metadata, from which `verify` repeats the merge.
+A recipe lists the sources, their merge weights, the merge method and the options. It names each source, and any base
+model, by its *content hash*, a hash of its tensors. Every merged file stores its recipe in its metadata, from which
+`verify` repeats the merge.
 
 When a merged file is an input to another merge, the new merge uses that file's sources in its place. The new recipe
 lists the union of all sources, as in a set CRDT. Order, repetition and grouping therefore do not matter. For example,

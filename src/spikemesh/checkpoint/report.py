@@ -1,7 +1,6 @@
 """Report what a merge has done (`MergeReport`), or what it would do (`Preview`).
 
-`merge` and `preview` return these, and the command line prints them. The *base* is the model that the inputs were
-fine-tuned from, and a *content hash* identifies a checkpoint by its tensors.
+`merge` and `preview` return these, and the command line prints them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Verify a merged checkpoint by repeating the merge and comparing every bit.
 
-A merged file stores a *recipe* in its metadata: the options of the merge, and the hashes and weights of the original
-checkpoints. `verify` finds those checkpoints by hash among the files that it is given, and runs the same engine as
-`merge`. Each piece of output is compared with the merged file instead of being written.
+A merged file stores its recipe in its metadata. `verify` finds the sources by hash among the files that it is given,
+and runs the same engine as `merge`. Each piece of output is compared with the merged file instead of being written.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
 """What is known about a model of `spikemesh.attach` without torch or the model's code. This has three parts:
 
-- `ModelDescription` checks that a joining worker has the model of the run's genesis (its immutable definition).
+- `ModelDescription` checks that a joining worker has the model of the run's genesis.
 - Helpers read and write the pruning masks and buffers in the initial weights file, and a worker's `local` folder.
 - `export_state_dict` and `export_adapter` write the merged model for `spikemesh export`.
 
-Nodes share the trainable parameters and the run's *buffers*, which are small tensors that are not trained. Large frozen
-parameters and buffers are *local*: each worker saves its own. The genesis has only their *fingerprints*,
-in `LocalTensor.identity`. A fingerprint is a shape as JSON, followed by hashes of the values in bf16 and in fp16, all
-separated by spaces. For a tied parameter, `identity` is the name that it is tied to.
+Nodes share the trainable parameters and the run's buffers. Large frozen parameters and buffers are *local*: each worker
+saves its own. The genesis has only their *fingerprints*, in `LocalTensor.identity`. A fingerprint is a shape as JSON,
+followed by hashes of the values in bf16 and in fp16, all separated by spaces. For a tied parameter, `identity` is the
+name that it is tied to.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Start a new run from the weights of a run that trains through `spikemesh.attach`. This does not need torch.
 
 This is `spikemesh init NEW --from OLD` for such a run. The old run's merged weights and buffers become the new run's
-initial ones. The source may also be a *restore point*, a file with an older merged model of that run.
+initial ones. The source may also be a restore point of that run.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Copy a flat vector between main memory and tensors on a device, through two small buffers.
 
-A GPU copies at the full speed of its bus, and without blocking the host, only from and to *pinned* memory, which the OS
+A GPU copies at the full speed of its bus, and without blocking the host, only from and to pinned memory, which the OS
 cannot page out. Such memory is scarce, so the vector moves in pieces. The host fills or empties one buffer while the
 device copies the other. Each function has finished with main memory when it returns.
 

@@ -1,8 +1,8 @@
 """Write a new run of any model family.
 
-A new run's folder holds the initial weights, the first node's options, and the *genesis*: the run's immutable
-definition, with its configs. `create_run` learns a tokenizer if the model has none, and has the family initialize the
-weights. `create_run_from_weights` starts from trained ones.
+A new run's folder holds the initial weights, the first node's options, and the genesis, which has the configs.
+`create_run` learns a tokenizer if the model has none, and has the family initialize the weights.
+`create_run_from_weights` starts from trained ones.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 `run/join.py` drives three stages, so that each problem is found as early as possible:
 
 1. `prepare_training` samples the node's own dataset if it has one, before any peer is contacted.
-2. `TrainingSetup.accept_run` receives the *genesis*, the run's immutable definition. It takes the run's dataset
-   otherwise, and chooses the device, before any weights are downloaded.
+2. `TrainingSetup.accept_run` receives the genesis. It takes the run's dataset otherwise, and chooses the device, before
+   any weights are downloaded.
 3. `TrainingSetup.make_worker` builds the trainer, once the node has caught up with its peers.
 
 Importing this module does not import torch.

@@ -1,8 +1,7 @@
 """Load a model from whatever source a user names, for generating, evaluating, exporting or fine-tuning.
 
-Only the spiking family has model files. A run's folder holds no such file: the config comes from its *genesis* (the
-run's immutable definition), and the weights are computed from its updates. A *restore point* is an older model of a
-run, which a node keeps as a .zip file in its folder.
+Only the spiking family has model files. A run's folder holds no such file: the config comes from its genesis, and the
+weights are computed from its updates. A restore point is read from its .zip file.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Write the folder of a new run's first node, given a description of the model and its initial weights.
 
-Both `create` and `attach` end here. The run is defined by its *genesis*, which holds that
-description, the hash of the weights, and the public keys of the admin, the first node and the default invite.
+Both `create` and `attach` end here. The run's genesis holds that description, the hash of the weights, and the public
+keys of the admin, the first node and the default invite.
 """
 
 from __future__ import annotations

@@ -146,8 +146,8 @@ class Run:
     def release_pins(self) -> list[RestorePoint]:
         """Release the pinned restore points, and return them.
 
-        A node *pins* its model before a change that it could not undo, and keeps its oldest and its newest pin.
-        Released pins rotate like other restore points, and are usually deleted when the next one is saved.
+        A node keeps its oldest and its newest pin. Released pins rotate like other restore points, and are usually
+        deleted when the next one is saved.
         """
         return release_pins(self.path)
 

@@ -4,9 +4,7 @@ There are three kinds of key:
 
 - The *admin key* signs decisions. It is kept outside the node's folder, so that sharing the folder does not leak it.
 - A node's *identity* signs its updates, and is kept in its folder.
-- An *invite* makes its holder a member. The admin derives it from the admin key and a name. A node keeps its own.
-
-A *ticket* is a string with the run's id, the addresses of peers or buckets, and usually an invite.
+- An invite is derived from the admin key and a name. A node keeps its own.
 """
 
 from __future__ import annotations

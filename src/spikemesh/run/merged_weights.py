@@ -4,8 +4,8 @@ A folder holds no model file, so exporting, evaluating and generating all start 
 
     initial weights + the stored sum of the sealed updates + the deltas of the tail
 
-A *restore point*, which is a file with an older sum, can take the place of the last two. A running node may delete a
-*blob* (a stored delta or a piece of the sum) while it is being read, and reading then starts over.
+A restore point can take the place of the last two. A running node may delete a blob while it is being read, and reading
+then starts over.
 
 Reading never changes the folder. It needs neither torch nor the packages of the `node` extra.
 """
@@ -192,7 +192,7 @@ def _compute_weights(folder: Path, genesis: Genesis, records: RecordSet) -> Merg
 
 
 def _fold_buffers(folder: Path, genesis: Genesis, records: RecordSet) -> Buffers:
-    """Average the tail's buffers (shared tensors that are not trained) into those that the manifest has sealed."""
+    """Average the tail's buffers into those that the manifest has sealed."""
 
     def load(update: Update) -> Buffers:
         return decode_buffers(read_stored_delta(folder, update.delta_hash, genesis).buffers, genesis.buffers)

@@ -48,8 +48,8 @@ class ModelFunctions:
         check_eval_data: Takes a dataset's path and text column, and raises `DataError` if it has no usable text.
         make_evaluator: Returns the evaluator with which the admin's commands measure updates on a node.
         make_screening_model: Returns the functions with which a node with these options would screen the updates of
-            guests (workers without an invite). If the third argument says that it is a sealer already, this raises a
-            `SpikemeshError` unless they can work.
+            guests. If the third argument says that it is a sealer already, this raises a `SpikemeshError` unless they
+            can work.
         make_scorer: Returns the function with which the sealer in this folder measures the validation curve.
         describe_new_dataset: Checks a dataset for the admin's node. Returns the value of
             `Settings.dataset`, and what the admin should know.

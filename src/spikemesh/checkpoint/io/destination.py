@@ -1,8 +1,7 @@
 """Check that writing a merged checkpoint will not destroy other files.
 
-`force` is the option that allows a merge to replace an existing output. The *stem* of a weight file is
-its name without the suffix and the shard number, such as `model`. An *index* is the JSON file that lists the shards of
-a checkpoint.
+`force` is the option that allows a merge to replace an existing output. `filenames` has the conventions for the names
+of shards and of their index.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Open a checkpoint from a file, a shard index or a folder. A file's format is detected from its first bytes.
 
-Merging, verifying and inspecting open all their files here. A large checkpoint is split into files called *shards*, and
-its *shard index* is the JSON file that says which shard has each tensor. Users often pass the wrong file, so many lines
-only recognize such a file in order to say what to do instead.
+Merging, verifying and inspecting open all their files here. A sharded checkpoint is opened through its JSON index.
+Users often pass the wrong file, so many lines only recognize such a file in order to say what to do instead.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ LEGACY_MAGIC = b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19."
 ZIP_HEADER_BYTES = 30
 """The offset of the first member's name in a zip archive."""
 RESTORE_POINT_MEMBER = b"summary.json"
-"""The first member of a restore point (a run's saved model), which is a zip archive like a PyTorch file."""
+"""The first member of a restore point, which is a zip archive like a PyTorch file."""
 
 UNSUPPORTED_FORMATS: tuple[tuple[tuple[bytes, ...], str], ...] = (
     (

@@ -44,8 +44,8 @@ PAGE_BYTES = 4096
 class Buffers:
     """Reusable scratch memory for one thread.
 
-    Each buffer has a *slot*, an arbitrary integer that the caller chooses. Requesting the same slot again reuses the
-    memory, so buffers that are needed at the same time must have different slots.
+    The caller names each buffer by an arbitrary integer, `slot`. Requesting the same slot again reuses the memory, so
+    buffers that are needed at the same time must have different slots.
     """
 
     def __init__(self) -> None:

@@ -2,8 +2,8 @@
 
 Files of different folders are never mixed, so the output's config and tokenizer always belong together.
 
-The candidates are the folders of the inputs and of the *base*, the model that the inputs were fine-tuned from, unless
-the user names a folder with `--aux-from`. A *source* is one original checkpoint, which several inputs can hold.
+The candidates are the folders of the inputs and of the base model, unless the user names a folder with `--aux-from`.
+Several inputs can hold the same source.
 """
 
 from __future__ import annotations

@@ -3,9 +3,7 @@
 `prepare` calls `check_plan` before any tensor is merged. The `describe_` functions return warnings for the report
 instead of raising.
 
-A *table* holds one checkpoint's tensors under the names that they have in the output. The *base* is the model that the
-inputs were fine-tuned from, and the *mask* file marks where zeros count as values. An output head is *tied* if it
-shares its weight matrix with the input embedding.
+Each `TensorTable` holds one checkpoint's tensors under the names that they have in the output.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Validate the user's merge options, and combine them with the options that earlier merges have recorded.
 
-A *merged input* is an input that an earlier merge has written. Its metadata holds a *recipe*: the options of that
-merge, and its *sources*, the original checkpoints. The new merge combines those sources again, so it inherits the
-options.
+An input that an earlier merge has written has that merge's options in its recipe. The new merge combines that input's
+sources again, so it inherits the options.
 """
 
 from __future__ import annotations

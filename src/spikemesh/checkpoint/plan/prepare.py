@@ -3,13 +3,11 @@
 Every error that can be detected without merging the tensor data is raised here. The result is a `PreparedMerge`, which
 the engine runs.
 
-An *input* is a checkpoint that the user passed, and a *source* is one of the distinct originals behind the inputs. The
-two differ for duplicates, and for a *merged input*, which an earlier merge has written. A merged input is replaced by
-the sources in its *recipe*, the metadata that lists their weights, their *content hashes* (hashes of their tensors) and
-the options.
+The inputs that the user has passed are first resolved to their sources, which drops duplicates, and replaces the output
+of an earlier merge by the sources in its recipe.
 
-A merge can also read a *base*, from which the inputs were fine-tuned, and a *mask* file, which marks where zeros count
-as values. A *take rule* (`--take`) says that some tensors come from only one input.
+A merge can also read a base model, and a mask file, which marks where zeros count as values. A rule of `--take` says
+that some tensors come from only one input.
 """
 
 from __future__ import annotations

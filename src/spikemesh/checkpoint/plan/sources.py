@@ -1,9 +1,9 @@
-"""Find the *sources* of a merge, which are the distinct original checkpoints behind the inputs that the user passed.
+"""Find the sources of a merge, which are the distinct original checkpoints behind the inputs that the user passed.
 
 A *merged input* is the output of an earlier merge, and any other input is *plain*. A plain input is one source, and
-duplicate inputs share one. A merged input is *expanded*: it is replaced by the sources that the *recipe* in its
-metadata lists. This makes merge(merge(a, b), c) equal to merge(a, b, c). A recipe names a source only by its *content
-hash*, a hash of its tensors, so the user has to pass the file too, either as an input or in `sources`.
+duplicate inputs share one. A merged input is *expanded*: it is replaced by the sources that the recipe in its metadata
+lists. This makes merge(merge(a, b), c) equal to merge(a, b, c). A recipe names a source only by the hash of its
+tensors, so the user has to pass the file too, either as an input or in `sources`.
 
 A new merge calls `expand_merged_inputs` if it has a merged input, and `deduplicate` otherwise. `verify` uses
 `find_recorded_sources`.

@@ -1,11 +1,11 @@
 """Take rules, such as `--take 'embed.*=a.safetensors'`, which say that some tensors come from only one input.
 
-The *sources* of a merge are the original checkpoints behind its inputs. An input that an earlier merge has written
-stands for several sources, which the *recipe* in its metadata lists along with that merge's take rules.
+An input that an earlier merge has written stands for several sources, which its recipe lists along with that merge's
+take rules.
 
 A rule therefore has three forms. The user names an input, a recipe names sources by the hashes of their tensors, and
 the planner needs the indices of sources. This module translates the first two forms into the third. A rule can also
-select the *base*, the model that the inputs were fine-tuned from.
+select the base model.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 """Plan a merge: decide how to produce each output tensor from the names, dtypes and shapes of the sources.
 
-The *sources* are the distinct original checkpoints behind the files that the user passed. Messages to the user call
-them inputs. The *base* is the model that they were fine-tuned from. A *table* holds one checkpoint's tensors under the
-names that they have in the output.
+Messages to the user call the sources inputs. Each `TensorTable` holds one checkpoint's tensors under the names that
+they have in the output.
 
 `prepare` calls `plan_merge`, and the engine later executes each `MergedTensor` of the resulting `Plan`. A tensor is
-copied if it comes only from the base, or if a *take rule* (`--take`) restricts it to one source. It is refused if its
+copied if it comes only from the base model, or if a rule of `--take` restricts it to one source. It is refused if its
 sources conflict, and merged otherwise.
 
 The default method, the active mean, averages only the sources that have changed an element from the base, or from zero

@@ -2,7 +2,7 @@
 
 The buffers and frozen parameters of a user's model may be bf16, quantized or sparse, which NumPy cannot represent.
 `to_array` makes them dense and picks a dtype that loses nothing, and `from_array` and `to_layout` go back. For a tensor
-that is not sent, workers compare a short string of hashes instead, its *fingerprint*.
+that is not sent, workers compare its fingerprint instead.
 """
 
 from __future__ import annotations

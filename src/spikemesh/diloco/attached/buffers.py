@@ -1,7 +1,6 @@
 """Load the run's buffers into the user's model, and find those that training has changed.
 
-A *buffer* is a tensor that is shared but not trained, such as a BatchNorm statistic or a small frozen parameter. An
-update carries its values, not its changes, and nodes average them. `AttachedLocalModel` calls
+An update carries the values of buffers, not their changes, and nodes average them. `AttachedLocalModel` calls
 `collect_changes` at the end of each round. It calls `load` when training starts or ends, and when training was
 discarded or updates were removed. In between, each worker keeps its own values.
 """
@@ -27,8 +26,8 @@ class SharedBuffers:
     A tensor with another shape or kind of dtype than the run's is left alone, and `LocalState` warns of it.
 
     Attributes:
-        reset: The history reset (the admin's latest removal of updates or of a sealer) at the last `load`, or None
-            before the first. When it changes, the buffers may hold removed values and must be loaded again.
+        reset: The history reset at the last `load`, or None before the first. When it changes, the buffers may hold
+            removed values and must be loaded again.
     """
 
     def __init__(self, model: AttachedModel, genesis: Genesis, initial_tensors: Mapping[str, Vector]) -> None:

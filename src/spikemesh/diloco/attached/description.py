@@ -1,9 +1,8 @@
-"""Describe the user's model and optimizers for the genesis, which is a run's immutable definition.
+"""Describe the user's model and optimizers for the genesis.
 
 `attach` records the description in a new run, or compares it with an existing run's. Updates change the trainable
-parameters. The other tensors are chosen as the run's *buffers*, whose values nodes send and average, as far as they are
-small enough. What is not sent is recorded only by its *fingerprint*, a string with its shape and hashes, so that
-workers can check that they have the same values.
+parameters. The other tensors are chosen as the run's buffers, as far as they are small enough. What is not sent is
+recorded only by its fingerprint, so that workers can check that they have the same values.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Connect the user's model to the `Learner`, which turns its training into updates.
 
 `AttachedNode` creates one `AttachedLocalModel`, which builds the learner and answers its questions: what the held-out
-loss is, which buffers (shared tensors that are not trained) to publish, and how large a change is plausible. An update
-with a larger change is withheld. The learner works on the *mirror*, a float32 copy of the weights, so that the user's
-loop can train on meanwhile.
+loss is, which buffers to publish, and how large a change is plausible. An update with a larger change is withheld. The
+learner works on the *mirror*, a float32 copy of the weights, so that the user's loop can train on meanwhile.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Watch and save the tensors of an attached model that are not shared, and this worker's number of steps.
 
-Nodes send neither large frozen parameters and buffers, nor non-persistent buffers (*transients*). These *local* tensors
-come from each worker's own script, and the run records only a *fingerprint* (shape and hashes) of its creator's values.
+Nodes send neither large frozen parameters and buffers, nor non-persistent buffers (*transients*). These tensors come
+from each worker's own script, and the run records only a fingerprint of its creator's values.
 
 Users take equal digests, which hash only what is shared, to mean equal models. So every local tensor that differs from
 the creator's is named in a warning. The persistent ones are also saved, because `spikemesh export` runs without the

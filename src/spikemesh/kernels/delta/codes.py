@@ -1,8 +1,7 @@
-"""Convert the 4-bit codes and scale bytes of a delta (a sparse, quantized weight update) to integers.
+"""Convert the 4-bit codes and scale bytes of a delta to integers.
 
-The model's parameters are split into *chunks*, which are blocks of consecutive parameters. A delta has values for only
-some parameters of each chunk. These are its *sent* values. The sent values of a chunk are split into *groups* of up to
-64.
+A delta has values for only some parameters of each chunk. These are its *sent* values. The sent values of a chunk are
+split into *groups* of up to 64.
 
 Each sent value is the integer `level * unit`. The value's 4-bit code selects the *level* from a codebook of 16
 integers. Each group has one *scale byte*, which encodes the *unit* of the group's values. A sent value is a fixed-point

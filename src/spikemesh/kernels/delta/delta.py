@@ -1,7 +1,6 @@
-"""Select, quantize, encode and sum the values of a delta (a sparse 4-bit weight update).
+"""Select, quantize, encode and sum the values of a delta.
 
-A *coordinate* is an index into the flat parameter vector, and a *chunk* is a block of 65,536 consecutive coordinates. A
-delta has values for only some coordinates. These are its *sent* values, and a *position* is the index of a sent value
+A delta has values for only some coordinates. These are its *sent* values, and a *position* is the index of a sent value
 within its chunk.
 
 Each sent value is the integer `level * unit`. The value's 4-bit *code* selects the level from a codebook. The sent
@@ -13,8 +12,8 @@ several ways to encode the positions (see `cpp/delta/positions.cpp`). Only the s
 called *canonical*.
 
 `swarm/codec` builds a delta with `select_largest`, `quantize` and `encode_positions`, and checks a received one with
-`decode_sections`. `accumulate` adds it to *accumulators*, the int64 arrays that hold each chunk's exact sum of deltas.
-`swarm/codec/chunks.py` calls the two kernels that compress those arrays.
+`decode_sections`. `accumulate` adds it to the accumulator, which is one int64 array per chunk. `swarm/codec/chunks.py`
+calls the two kernels that compress those arrays.
 
 Shapes: A coordinates, K sent values, C chunks, G groups.
 """

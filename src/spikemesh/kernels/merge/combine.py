@@ -1,8 +1,7 @@
 """Merge (`combine`) or inspect (`scan`) one *tile* of a checkpoint tensor, which is a slice of its flattened elements.
 
-`spikemesh.checkpoint` streams files through these C++ kernels as raw bytes. Here, a *coordinate* is an index into a
-tile, and a *weight* is an input's integer merge coefficient. The *base* is the model that the inputs were fine-tuned
-from, or zero. An input is *active* at a coordinate if it differs from the base there. Most methods skip the others.
+`spikemesh.checkpoint` streams files through these C++ kernels as raw bytes. Here, a coordinate is an index into a tile,
+and a weight is an input's integer merge coefficient. `methods` says which inputs take part at each coordinate.
 """
 
 from __future__ import annotations

@@ -80,7 +80,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         dataset: The sizes of the run's dataset. None leaves its traffic and its cache out of the plan.
         tokens_per_s: Each worker's measured training speed. None uses a rule of thumb.
         keep_gb: Each node's disk budget for updates.
-        restore_gb: Each node's disk budget for restore points, which are copies of older models.
+        restore_gb: Each node's disk budget for restore points.
         is_public: Whether the workers are guests, whose updates the sealers aggregate.
         num_sealers: The number of sealers of a public run.
         link: The connection of each sealer.

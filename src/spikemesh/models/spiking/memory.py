@@ -2,8 +2,7 @@
 
 The terms count the tensors that `model/blocks.py` or `model/fused.py` keep alive, so they must change with
 that code. A bare factor is in bytes per element: 4 is one float32 tensor, and 12 is three. `value_bytes` is 2 or 4, for
-the tensors that a matrix reads or writes. The *stream* is the residual stream, and *currents* and *events* are the
-inputs and outputs of neurons.
+the tensors that a matrix reads or writes. The *stream* is the residual stream.
 
 The coefficients are checked against live tensors on the `meta` device (tests/lm/train/test_gpu_path.py), and against
 real processes (`python -m benchmarks billion`). They count private memory, and not the files that a process has

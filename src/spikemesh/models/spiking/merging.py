@@ -1,12 +1,12 @@
 """The functions `merge`, `preview` and `verify` of `checkpoint`, extended to spikemesh's compact model files.
 
-`checkpoint` merges tensors element by element, so equal indices must mean the same weight in all files. A *compact*
-file stores only the nonzero blocks of its block-sparse matrices, and its config says where those blocks lie. Files with
-the same blocks are merged as they are stored, after dequantizing. Otherwise, each compact file is expanded to full
-matrices while it is read, and the result is a *dense* file.
+`checkpoint` merges tensors element by element, so equal indices must mean the same weight in all files. The config of a
+compact file says where the blocks of its matrices lie. Files with the same blocks are merged as they are stored, after
+dequantizing. Otherwise, each compact file is expanded to full matrices while it is read, and the result is a dense
+file.
 
-A compact file also has an *index*, a tensor of settings and offsets for the C runtime. The index is never merged. It is
-removed from the inputs, and computed again for the output.
+A compact file also has an index for the C runtime. The index is never merged. It is removed from the inputs, and
+computed again for the output.
 """
 
 from __future__ import annotations

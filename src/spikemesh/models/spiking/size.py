@@ -1,8 +1,4 @@
-"""Count the operations, the file sizes and the C runtime's memory of a spiking model, from its config alone.
-
-A *synapse* is a trainable weight of a matrix, an *event* is what a neuron sends when it fires, and a *population* is a
-layer of neurons. The *copy head* raises the logits of recent tokens.
-"""
+"""Count the operations, the file sizes and the C runtime's memory of a spiking model, from its config alone."""
 
 from __future__ import annotations
 

@@ -3,8 +3,6 @@
 A command syncs, signs one decision, and reports whether another node or a bucket has it. If the folder's node is
 running, the command is sent to it. Otherwise the node is started for a moment, without training. `model` measures the
 held-out loss, both for the preview of a decision and for that temporary node, which may have to screen guests' updates.
-
-A *restore point* is a file with an older merged model, to which a decision can return the run.
 """
 
 from __future__ import annotations

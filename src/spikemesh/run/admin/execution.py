@@ -1,7 +1,7 @@
 """Carry out an admin's command inside a node.
 
-`execute` syncs with peers and buckets, signs a decision or a manifest, and waits until a member has it. A decision
-may contain a *history reset*, which removes updates or a sealer and replaces the manifest of every node.
+`execute` syncs with peers and buckets, signs a decision or a manifest, and waits until a member has it. A decision may
+contain a history reset, which replaces the manifest of every node.
 
 Each step that involves peers has a time limit, because the peer that the command is meant to remove may stall it.
 """
@@ -56,7 +56,7 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         action: What to decide.
-        restore_point: The file name of a restore point (a saved older model) to return to.
+        restore_point: The file name of a restore point to return to.
         to_initial_weights: Whether to return to the initial weights.
         force: Whether to sign a history reset although that undoes a newer one, which this node has not adopted yet.
         should_seal: Whether a sealer should seal.

@@ -3,9 +3,8 @@
 This serves `spikemesh admin log` and `admin members`, and resolves the abbreviated ids and keys that the admin types.
 It reads a node's folder, so the node need not run.
 
-All facts come from the node's `RecordSet`: its signed updates (*records*), its manifest, and its *roster*, which is all
-of the admin's decisions. The manifest has a *tally* of totals for each worker, so members are listed from the tallies
-and the unsealed updates alone.
+All facts come from the node's `RecordSet`: its records, its manifest and its roster. The manifest has a tally for each
+worker, so members are listed from the tallies and the unsealed updates alone.
 """
 
 from __future__ import annotations

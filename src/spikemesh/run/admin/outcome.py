@@ -1,9 +1,6 @@
 """What an admin's command did or, in a preview, would do.
 
-`compare` derives an `Outcome` from the node's records before and after a decision. Their *roster* is the list of all
-decisions. A *history reset* is the part of a decision that removes updates or a sealer. A *restore point* is a file
-with an older merged model, and a *pinned* one does not expire. A *wrong sum* is a signed model that is not the sum of
-its updates.
+`compare` derives an `Outcome` from the node's records before and after a decision.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ MAX_SAFE_RATE_FACTOR = 4.0
 
 
 class GuestWork(msgspec.Struct, frozen=True, kw_only=True):
-    """What one guest has contributed to one or more aggregates, which are the sums that sealers publish for their guests.
+    """What one guest has contributed to one or more aggregates.
 
     Attributes:
         key: The guest's public key as 64 hex digits.

@@ -3,9 +3,8 @@
 `commands.moderate` shows the result of `make_preview` to the admin for confirmation. It applies an unsigned draft of
 the decision to the node's records, and measures the loss before and after if the model would change.
 
-Before that, `undo_wrong_sum` may extend the command. A sealer can sign a *wrong sum*, a model that is not the sum of
-its updates. Removing that sealer would not repair the model, so the command also returns to a *restore point*, a file
-with an older merged model.
+Before that, `undo_wrong_sum` may extend the command. Removing a sealer that has signed a wrong sum would not repair the
+model, so the command also returns to a restore point.
 """
 
 from __future__ import annotations

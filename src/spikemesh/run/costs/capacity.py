@@ -1,9 +1,8 @@
 """Estimate the disk space and the memory of a node of any run, and refuse a run that this machine cannot hold.
 
 A node's folder holds the initial weights, recent updates, a worker's saved training state, and several copies of the
-*accumulator*, which is the integer sum of the updates. Its stored form is a *snapshot*. The *sealed* accumulator sums
-the manifest's updates, and the *live* one also includes the tail. Here, a *follower* is any node that does not train.
-At its peak, the folder has
+accumulator. The sealed accumulator is stored as a snapshot, and the *live* one also includes the tail. Here, a
+*follower* is any node that does not train. At its peak, the folder has
 
     initial weights + (sealed + live copies) * snapshot + merged weights + 2 * training state + updates in the budget
 
@@ -121,7 +120,7 @@ class Footprint:
         return round(self.num_parameters * (BITMAP_BYTES + VALUE_BYTES * changed_fraction))
 
     def estimate_restore_bytes(self, num_updates: float, restore_gb: float) -> int:
-        """Estimate the size of all restore points (saved older models) of a node with the option `restore-gb`."""
+        """Estimate the size of all restore points of a node with the option `restore-gb`."""
         budget = Budget(round(restore_gb * 1e9), compute_max_sum_bytes(self.num_parameters))
         records_bytes = min(RECORD_BYTES * num_updates, budget.max_records_bytes)
         return round(budget.max_points * (self.estimate_snapshot_bytes(num_updates) + records_bytes))

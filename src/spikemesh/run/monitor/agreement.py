@@ -1,8 +1,8 @@
 """Decide which peers are in sync with this node, from the digests that they report during gossip.
 
-A *digest* is a hash of the merged model. Every update changes it, and takes a moment to reach all nodes. Connected
-nodes therefore have unequal digests much of the time while they train. A peer counts as *in sync* if it has this node's
-digest, or if it keeps arriving at digests that this node has also had. `Recorder` saves the result for the dashboard.
+Every update changes the digest, and takes a moment to reach all nodes. Connected nodes therefore have unequal digests
+much of the time while they train. A peer counts as *in sync* if it has this node's digest, or if it keeps arriving at
+digests that this node has also had. `Recorder` saves the result for the dashboard.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
 """Find the admin's decisions that have not had their full effect.
 
 Nodes do not coordinate. A sealer may seal a key's update just before it learns that the key is banned, and two machines
-with the admin key may each sign a *history reset*, which removes updates or a sealer. Only the higher of two such rival
-resets takes effect. In both cases, the admin must act again.
+with the admin key may each sign a history reset. Only the higher of two such rival resets takes effect. In both cases,
+the admin must act again.
 
-Each finding follows from the node's manifest and its *roster*, which is all of the admin's decisions. Every node
-therefore reports it, and stops once the admin has acted. `SealingMonitor` calls `audit`, and `health.py` words the
-warnings.
+Each finding follows from the node's manifest and its roster. Every node therefore reports it, and stops once the admin
+has acted. `SealingMonitor` calls `audit`, and `health.py` words the warnings.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Tell the user when the node's relays are unreachable.
 
-A *relay* is a server that forwards traffic between nodes that cannot connect directly. By default, a node uses the
-public ones of iroh, its networking library. iroh silently keeps trying to reconnect to a lost relay, so without the
-events in this module, the user would not notice the outage.
+By default, a node uses the public relays of iroh, its networking library. iroh silently keeps trying to reconnect to a
+lost relay, so without the events in this module, the user would not notice the outage.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The statistics that a node reports, and `status.json`, the file in which it saves the latest ones.
 
 `collect.py` computes them. `spikemesh status`, the progress display and the dashboard read them. Start with
-`NodeStatistics`, which contains all other classes. Keys, ids and digests are in hex. A *history reset* is the part of
-an admin's decision that removes updates or a sealer, and a *restore point* is a file with an older merged model.
+`NodeStatistics`, which contains all other classes. Keys, ids and digests are in hex.
 """
 
 from __future__ import annotations

@@ -8,9 +8,6 @@
     pages/<hash>    the newest pages of its history
     tail            the records of the tail, packed like a page
 
-A *restore point* is an older merged model that a node keeps, so that a forged or erased model can be recovered. The
-*accumulator* is the integer sum of its updates, in *chunks* of 65,536 parameters. A *page* is 256 signed updates.
-
 The model needs only the first three members, and the run's initial weights. Only a rollback needs the others, so they
 are left out if they would exceed the disk budget. Older pages are read from the node's store, which has them unless the
 history has been replaced.

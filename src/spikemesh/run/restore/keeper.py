@@ -1,12 +1,11 @@
 """The part of a running node that saves, rotates and pins its restore points.
 
-A *restore point* is a file with an older merged model, from which a run can recover if a sealer or the admin key forges
-or erases the model. There are two kinds:
+A run can recover from these files if a sealer or the admin key forges or erases the model. There are two kinds:
 
 - *Rotating* points are saved by the clock: the first of each of the last two hours, days and weeks is kept, as far as
   the disk budget allows.
-- A *pin* is saved just before a change after which the node could not compute its current model again. The oldest and
-  the newest pin do not expire.
+- Pins are saved just before a change after which the node could not compute its current model again. The oldest and the
+  newest pin do not expire.
 
 A `Replica` is the node's state at one moment, with its updates and their sum. The ledger holds the current one.
 """

@@ -1,8 +1,6 @@
 """List a node's restore points, and decide which of them to keep.
 
-A *restore point* is a zip file with an older merged model, from which a run can recover if its model is forged or
-erased. Most points *rotate*: they are saved by the clock, and expire. A *pin* is saved before a change that the node
-could not undo, and does not expire with time. `keeper.py` saves both kinds.
+Each point is a zip file. `keeper.py` saves both the pins and the rotating points, which expire with time.
 
 The file names are the only state, so there is no index that could be damaged. A name has the point's number, its time
 in UTC, and whether it is pinned:

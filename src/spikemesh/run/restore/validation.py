@@ -1,9 +1,8 @@
 """Validate a restore point before the admin returns to it, and take in one that a member has sent as a file.
 
-A *restore point* is a zip file with an older merged model: the sum of its updates, and their signed records. If a
-sealer forges the model while the admin's node is offline, only another member may have a point from before the forgery.
-That member's file is untrusted. The signatures of its records are checked here, but no signature covers its sum, so
-the file is used only if the admin names it.
+The file holds the sum of the updates, and their records. If a sealer forges the model while the admin's node is
+offline, only another member may have a point from before the forgery. That member's file is untrusted. The signatures
+of its records are checked here, but no signature covers its sum, so the file is used only if the admin names it.
 """
 
 from __future__ import annotations

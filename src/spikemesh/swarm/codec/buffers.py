@@ -1,8 +1,8 @@
-"""Decode and validate *buffers*: tensors that nodes share but do not train, such as BatchNorm statistics.
+"""Decode and validate the buffers that deltas and manifests carry.
 
 Their values arrive from peers, inside a delta or in a file that a manifest lists. The encoding is a canonical
 MessagePack map from names to little-endian values, which `crdt.Buffers.encode` writes. It has no shapes or dtypes,
-because the run's definition fixes those in one `BufferSpec` per buffer.
+because the genesis fixes those in one `BufferSpec` per buffer.
 """
 
 from __future__ import annotations

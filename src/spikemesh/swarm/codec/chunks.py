@@ -1,4 +1,4 @@
-"""Compress one *chunk* without loss: up to 65,536 values of the accumulator, which is the int64 sum of all updates.
+"""Compress one chunk of the accumulator without loss.
 
 Nodes store and download that sum in this form. Its values rarely need all eight bytes, and many are zero:
 

@@ -1,11 +1,11 @@
-"""Encode, sign and validate the admin's decisions, and the *roster*, which is the set of all decisions of a run.
+"""Encode, sign and validate the admin's decisions and the roster.
 
     encoded decision = 64-byte Ed25519 signature of (DOMAIN + encoded body), followed by the encoded body
     decision id      = BLAKE3(encoded body)
 
-The id omits the signature, so that a manifest can name a decision before that is signed. The run's definition
-(`genesis`) supplies the admin's public key. This module checks only sizes and ranges, and `crdt.roster` gives decisions
-their effect. A decision that removes updates or a sealer has a *history reset*, whose parent is the previous reset.
+The id omits the signature, so that a manifest can name a decision before that is signed. The genesis supplies the
+admin's public key. This module checks only sizes and ranges, and `crdt.roster` gives decisions their effect. The parent
+of a history reset is the previous reset.
 """
 
 from __future__ import annotations

@@ -3,9 +3,9 @@
 A worker builds a `QuantizedDelta` and encodes it. A receiver validates the bytes with `read_delta`, and adds the
 resulting `PackedDelta` to its sum of all updates without unpacking it.
 
-A delta has values (the *sent* values) for only some *coordinates*, which are indices into the flat parameter vector.
-That vector is divided into *chunks* of 65,536 coordinates, and is processed in *tiles* of whole chunks to bound memory.
-Each sent value is `codebook[code] * scale`, with a 4-bit code per value and a one-byte scale per group of 64 values.
+A delta has values (the *sent* values) for only some coordinates. The flat parameter vector is processed in tiles of
+whole chunks to bound memory. Each sent value is `codebook[code] * scale`, with a 4-bit code per value and a one-byte
+scale per group of 64 values.
 
 An encoded delta is a safetensors file with two byte arrays. "chunks" is a table with one entry per chunk. "sections"
 holds one *section* per chunk, with three parts in this order: the codes of the chunk's sent values (two per byte), the

@@ -3,9 +3,8 @@
     encoded manifest = 64-byte Ed25519 signature of (DOMAIN + encoded body), followed by the encoded body
     manifest id      = BLAKE3(encoded manifest)
 
-The body holds only hashes and sizes: of the history in *pages* of 256 signed updates, and of the sum in *chunks* of
-65,536 parameters. The signature thus covers both, although they are downloaded separately. The run's definition
-(`genesis`) says how many chunks there must be.
+The body holds only the hashes and sizes of the history's pages and of the sum's chunks. The signature thus covers both,
+although they are downloaded separately. The genesis says how many chunks there must be.
 
 Whether the signer is a sealer depends on the admin's decisions, and is for the caller to check. So does the validity of
 `body.reset`, which names the decision with which the admin last removed updates or a sealer.

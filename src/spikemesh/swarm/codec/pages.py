@@ -1,9 +1,9 @@
-"""Decode the history's *pages*, and find records in them without reading them all.
+"""Decode the history's pages, and find records in them without reading them all.
 
-A page is a file with 256 consecutive *records* (signed updates), each preceded by its length in two bytes. For each
-arriving update, a node must know whether the history already has that record or its delta. `PageIndex` answers this
-from a `KeyTable`, which maps a *key* (derived from a record's id or its delta's hash) to a `Location`: the start of a
-page's hash, and the record's offset on that page. Only full pages are indexed, as `History` holds the rest in memory.
+In a page's file, each record is preceded by its length in two bytes. For each arriving update, a node must know whether
+the history already has that record or its delta. `PageIndex` answers this from a `KeyTable`, which maps a *key*
+(derived from a record's id or its delta's hash) to a `Location`: the start of a page's hash, and the record's offset on
+that page. Only full pages are indexed, as `History` holds the rest in memory.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Top-k sparsification and 4-bit block quantization, with which a worker compresses its weight changes into a delta.
 
-`TiledTopK` selects the values to send, and `quantize` rounds them. The flat parameter vector is divided into *chunks*
-of 65,536 coordinates. Within each chunk, the selected values are split into groups of up to 64.
+`TiledTopK` selects the values to send, and `quantize` rounds them. Within each chunk, the selected values are split
+into groups of up to 64.
 
 Each value is approximated by the integer `level * scale`, called a *fixed-point value*. That integer counts multiples
 of the *fixed-point step*, which is `2**fixed_point_exponent`.
@@ -83,7 +83,7 @@ NOT_FINITE = "the update must be finite, but contains infinity or NaN. Training 
 
 
 class TiledTopK:
-    """Selects the largest magnitudes of a vector that is read one slice (*tile*) at a time, in two passes.
+    """Selects the largest magnitudes of a vector that is read one tile at a time, in two passes.
 
     Call `count` on each tile, and then `select` on each tile in the same order. In all, `ceil(density * A)` values are
     selected. The first pass builds a histogram of the magnitudes, whose bins are less than 1 % wide. The second

@@ -1,7 +1,7 @@
-"""Encode, sign and validate *records*, which are signed updates, and the *genesis*, which is a run's definition.
+"""Encode, sign and validate records and the genesis.
 
-A record's body is an `Update`. It may include a *proof*, which shows that the signer holds an *invite*: a private key
-that the admin hands out to admit members. Whether that invite is still active is for the caller to check.
+A record's body is an `Update`. It may include a proof that the signer holds an invite. Whether that invite is still
+active is for the caller to check.
 
 The encoding is canonical MessagePack, in which each value has exactly one encoding:
 

@@ -6,12 +6,8 @@ A ticket can be pasted, emailed or read aloud. It has this structure:
     payload = MessagePack [run id, peers, bucket URLs, private key of an invite or nil, relays, is public]
     peer    = [peer id, addresses, URL of its home relay or nil]
 
-Each peer is a node of the run that a newcomer can contact. A *bucket* is shared storage, such as S3, through which
-nodes can exchange updates instead. A ticket with an *invite* is a secret, because that key makes its holder a member.
-
-A *relay* is a server that forwards traffic between nodes that cannot connect directly, and a peer's *home relay* is the
-one at which it can be reached. `relays` is the option `relay` of the node that made the ticket, if that is set.
-The ticket of a public run may name a peer only by its key, which is then dialed at all of these relays.
+`relays` is the option `relay` of the node that made the ticket, if that is set. The ticket of a public run may name a
+peer only by its key, which is then dialed at all of these relays.
 
 The checksum is the first 4 bytes of a BLAKE3 hash.
 """

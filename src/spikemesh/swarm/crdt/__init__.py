@@ -1,12 +1,11 @@
 """The conflict-free replicated data type (CRDT) that merges the updates of all nodes.
 
-Members publish signed updates (*records*), the admin's decisions say who is a member, and the manifests of sealers fix
-the history and its sum. docs/design/membership.md specifies the rules.
+Members publish records, the admin's decisions say who is a member, and the manifests of sealers fix the history and its
+sum. docs/design/membership.md specifies the rules.
 
 A `Replica` is one node's copy of the shared state. It consists of a `RecordSet`, which holds the records, the decisions
-and the highest manifest, and an `Accumulator`, which is the exact integer sum of the deltas. Nodes with equal record
-sets have bit-identical accumulators, regardless of the order of arrival. With the `sync` module, two nodes send each
-other what the other lacks.
+and the highest manifest, and an `Accumulator`. Nodes with equal record sets have bit-identical accumulators, regardless
+of the order of arrival. With the `sync` module, two nodes send each other what the other lacks.
 
 This package is pure: it uses no files, sockets, clocks or randomness.
 """

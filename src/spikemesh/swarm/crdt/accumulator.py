@@ -7,9 +7,8 @@ Integer addition is associative and commutative even if it wraps around, so the 
 does not wrap in practice: the multiplier is at most 2**12 (which stands for 1.0), and a value's magnitude is below
 2**27, so reaching 2**63 would take 2**24 extreme updates.
 
-A *coordinate* is an index into the flat vector of all trainable parameters. The vector is stored in immutable *chunks*
-of 65,536 coordinates, so that a new sum shares unchanged chunks with the old one, and chunks can live on disk. It is
-processed in *tiles*, which are runs of whole chunks, so that memory use does not grow with the model.
+The accumulator is stored in immutable chunks, so that a new sum shares unchanged chunks with the old one, and chunks
+can live on disk. It is processed in tiles of whole chunks, so that memory use does not grow with the model.
 
 See Hallberg and Adcroft 2014 (order-invariant fixed-point sums) and Sapio et al. 2019 (SwitchML, integer gradients).
 """

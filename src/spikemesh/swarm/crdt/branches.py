@@ -8,8 +8,7 @@ Branches show in the updates' version vectors. A *stretch* is a series of one wo
 nothing new from some other worker. If that other worker had such a stretch at the same time, the two *conflict*, and
 the updates on each side of the conflict are *rivals* of those on the other. See docs/design/partitions.md.
 
-The *aggregates* of one sealer, which are sums of its guests' updates, count as the updates of one worker. Each is
-one round, like the update of a member.
+The aggregates of one aggregator count as the updates of one worker. Each is one round, like the update of a member.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
-"""Merge the run's *buffers*: tensors outside the parameter vector, such as BatchNorm statistics.
+"""Merge the run's buffers, by a moving average.
 
 A sum of changes could make a variance negative. An update therefore carries the values themselves, and they are
 *blended* into the run's values as a moving average: `old + weight * (new - old)`, with the update's weight of at most
 1.
 
 The result depends on the order, and all nodes must get the same bits. Each node therefore starts from the buffers in
-the manifest (the *sealed* buffers), and blends in the tail's updates sorted by Lamport clock and id. This is called a
-*fold*.
+the manifest, and blends in the tail's updates sorted by Lamport clock and id. This is called a *fold*.
 """
 
 from __future__ import annotations

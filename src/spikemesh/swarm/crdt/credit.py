@@ -1,4 +1,4 @@
-"""Find who has trained some updates. A member signs its own update, and an *aggregate* lists the guests whose work it has."""
+"""Find who has trained some updates: the signer of a member's update, and the guests that an aggregate lists."""
 
 from __future__ import annotations
 

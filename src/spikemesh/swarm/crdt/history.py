@@ -1,8 +1,7 @@
 """The history: the ordered list of all updates that manifests have listed, including those that were removed later.
 
-Its items are *records*, which are signed updates. A long history does not fit in memory, so it is divided into *pages*
-of 256 records, each stored as a file (a *blob*) that is named by its hash. `History` keeps only the newest records in
-memory. This package does no I/O, so it reads and searches full pages through an injected `HistoryIndex`.
+A long history does not fit in memory, so each of its pages is stored as a blob. `History` keeps only the newest records
+in memory. This package does no I/O, so it reads and searches full pages through an injected `HistoryIndex`.
 
 One index serves every version of the history. A search can therefore return pages of other versions, which `History`
 ignores.

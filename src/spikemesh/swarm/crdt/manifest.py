@@ -1,11 +1,10 @@
 """The manifest: a sealer's signed statement of the history, of which of its updates count, and of their sum.
 
-A manifest lets nodes delete old deltas, and lets a newcomer download the sum instead. It holds only hashes: of the
-history in *pages* of 256 signed updates (*records*), and of the sum in *chunks* of 65,536 parameters. `ManifestBody` is
-what is signed, `SignedManifest` adds the encoding, and `Manifest` adds access to the history.
+A manifest holds only the hashes of the history's pages and of the sum's chunks. `ManifestBody` is what is signed,
+`SignedManifest` adds the encoding, and `Manifest` adds access to the history.
 
-Manifests are never merged. The one with the highest `Rank` wins. Each names a *history reset*, the decision with which
-the admin last removed updates or a sealer, and must repeat that reset's removals. See docs/design/membership.md.
+Manifests are never merged. The one with the highest `Rank` wins. Each names a history reset, and must repeat that
+reset's removals. See docs/design/membership.md.
 """
 
 from __future__ import annotations
@@ -69,10 +68,8 @@ class ManifestBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         shares: The shares below `FULL_SHARE`, which the updates of a partition have: disjoint ranges, ascending.
         num_updates: Length of the history.
         pages: The pages of the history, in order.
-        chunks: The compressed chunks of the *sealed accumulator*, which is the sum of the sealed updates. A chunk of
-            zeros has no bytes.
-        buffers: The averaged untrained tensors, such as BatchNorm statistics, without the tail's updates. None if they
-            all have their initial values.
+        chunks: The compressed chunks of the sum of the sealed updates. A chunk of zeros has no bytes.
+        buffers: The buffers without the tail's updates. None if they all have their initial values.
         curve: The validation curve. Read it through `RecordSet.curve`, which leaves out the points that do not count.
     """
 
@@ -164,7 +161,7 @@ class SignedManifest:
 
 @dataclass(frozen=True, eq=False)
 class Manifest:
-    """A manifest together with its history. The updates in the history that are not removed are *sealed*.
+    """A manifest together with its history.
 
     Attributes:
         known_tallies: The history's totals per worker (`tallies`), if they are known without reading all of it.

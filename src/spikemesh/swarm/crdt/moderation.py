@@ -1,12 +1,11 @@
 """Turn a command of the admin (an `Action`) into the decision, and possibly the manifest, that carry it out.
 
-`decide` is the entry point. Its input is a `RecordSet`: a node's decisions (the *roster*), manifest and tail. Nodes are
-named by their public *keys*, and an update is *visible* if it counts toward the model.
+`decide` is the entry point. Its input is a `RecordSet`: a node's roster, manifest and tail. Nodes are named by their
+public keys.
 
-A command that only affects keys or settings, such as an invite, results in one decision. If a command removes
-updates or a sealer, its decision also holds a *history reset*, which prescribes how the history of all later manifests
-must start, and it comes with the first such manifest. Removed updates normally stay in the history, marked as
-*retracted* (singly) or *rolled back* (with all later ones). See docs/design/membership.md.
+A command that only affects keys or settings, such as an invite, results in one decision. If a command removes updates
+or a sealer, its decision also holds a history reset, and comes with the first manifest on that reset. Removed updates
+normally stay in the history, marked as retracted or rolled back. See docs/design/membership.md.
 
 Everything here returns unsigned *drafts*. The draft of a manifest has its final history, but still the old sum and
 buffers, because computing the new ones needs the deltas. `roles.admin` does that, and signs the result.
@@ -147,8 +146,8 @@ def decide(records: RecordSet, action: Action, has_delta: HasDelta = lambda _: T
 def decide_restore(records: RecordSet, earlier: RecordSet, action: Action | None = None) -> Draft:
     """Return a history reset in which exactly the visible updates of `earlier` count.
 
-    This is a rollback that needs no deltas, because the admin's node has saved the sum of `earlier` (a *restore
-    point*). Updates that were removed since then count again.
+    This is a rollback that needs no deltas, because the admin's node has saved the sum of `earlier` in a restore point.
+    Updates that were removed since then count again.
 
     Args:
         action: A further action, of which only the effects on keys apply, such as the removal of a sealer.

@@ -1,14 +1,12 @@
-"""The record set: the signed updates (*records*) that a node holds, and the rules for which of them count.
+"""The record set: the records that a node holds, and the rules for which of them count.
 
-An update that counts is *visible*. It is either *sealed*, which means that the manifest's history lists it and the
-admin has not removed it, or it is in the tail. Visibility depends only on the content of the set, and not on the order
-of arrival, so nodes with equal sets have equal models. The same holds for the *shares* with which the updates of
-workers who have lost contact are averaged (see `branches`).
+Which updates are visible depends only on the content of the set, and not on the order of arrival, so nodes with equal
+sets have equal models. The same holds for the shares with which the updates of workers who have lost contact are
+averaged (see `branches`).
 
 Members only add updates, and the admin removes only updates that its node has observed. The set is thus an
-observed-remove set (OR-Set; Shapiro et al. 2011) with a single remover. The admin's decisions (the *roster*) form a
-grow-only set. Of all manifests, only the one with the highest *rank* is kept: the latest removal by the admin wins, and
-then the longest history.
+observed-remove set (OR-Set; Shapiro et al. 2011) with a single remover. The roster is a grow-only set. Of all
+manifests, only the one with the highest `Rank` is kept.
 """
 
 from __future__ import annotations

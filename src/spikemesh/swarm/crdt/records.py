@@ -1,10 +1,5 @@
 """The `Genesis` that defines a run, and the `Update`s that workers sign and publish as `Record`s.
 
-The model is the initial weights plus the *accumulator*, which is the integer sum of the updates' weighted deltas.
-Members are admitted by *invites*, which are key pairs that the admin hands out. In a public run, a *guest* without an
-invite submits its updates to a sealer, which adds up those of many guests and signs the sum as one update, an
-*aggregate*.
-
 This module defines only the types. `spikemesh.swarm.codec` encodes, signs and validates them.
 """
 

@@ -1,8 +1,8 @@
 """The replica: one node's copy of a run's shared state, from which it computes the model.
 
-It has three parts, which `insert` keeps consistent. `records` holds the signed updates, and decides which of them count
-(are *visible*). `accumulator` is the exact integer sum of the weighted deltas of those updates. `fold` is the moving
-average of the *buffers* that they carry, which are untrained tensors such as BatchNorm statistics.
+It has three parts, which `insert` keeps consistent. `records` holds the signed updates, and decides which of them are
+visible. `accumulator` is the exact integer sum of the weighted deltas of those updates. `fold` is the moving average of
+the buffers that they carry.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The roster: all of the admin's decisions, and as a result who may publish and seal, and how the run trains.
 
 A node asks its roster whether an update may count (`admits`) and whether a manifest is valid (`find_flaw`). Nodes are
-named by their public *keys*. An *invite* is a key pair that the admin hands out, and a node's `Proof` shows that it
-holds one. A *guest* has no invite, so a sealer adds its update to an *aggregate*, and signs that.
+named by their public keys, and a node's `Proof` shows that it holds an invite. A guest has none, so its work counts
+only under an aggregator's signature.
 
 Decisions form a grow-only set, and each has an effect that no other can undo. An admin who signs from old state, such
 as a backup, therefore cannot reverse a ban, reactivate an invite or bring back a sealer. Such an admin can sign a
@@ -150,7 +150,7 @@ class Roster:
 
     @classmethod
     def initial(cls, genesis: Genesis, run_id: bytes) -> Roster:
-        """Return the roster that the run's definition implies: one unsigned decision, whose id is the run id."""
+        """Return the roster that the genesis implies: one unsigned decision, whose id is the run id."""
         reset = HistoryReset(
             number=0, parent=None, removals_hash=hash_removals(()), history_hash=History().hash_prefix(0)
         )

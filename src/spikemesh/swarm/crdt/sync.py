@@ -1,12 +1,12 @@
 """The protocol by which two nodes find and exchange the decisions, manifest and records that only one of them has.
 
 The protocol is stateless: `respond` computes each message from the previous one. An exchange is over when the response
-is empty. This module does no I/O, so the caller (`sync/gossip.py`) transports the messages and inserts the signed
-updates (*records*) that they carry.
+is empty. This module does no I/O, so the caller (`sync/gossip.py`) transports the messages and inserts the records that
+they carry.
 
-Every message holds the hash of the sender's *roster*, which is its set of decisions, and the *rank* of its manifest, by
-which the higher of two manifests wins. A node that receives another hash responds with its decisions, and one that
-receives a lower rank with its manifest. Nodes that agree on both reconcile their tails.
+Every message holds the hash of the sender's roster, and the rank of its manifest. A node that receives another hash
+responds with its decisions, and one that receives a lower rank with its manifest. Nodes that agree on both reconcile
+their tails.
 
 There are two kinds of exchange (Demers et al. 1987). A *push* (rumor spreading) just sends new records. A *comparison*
 (anti-entropy) finds all differences by range-based set reconciliation (Meyer 2023). A *range* consists of the record

@@ -5,9 +5,8 @@ time. `Manifest.with_tallies_from` therefore calls `update_tallies` with only th
 differs from the last one. Only the workers' `Tally.latest` affects the model, by showing which updates wait for a
 sealer. The workers' tokens decide when training ends.
 
-An update in the history is either *sealed*, which means that it counts, or removed by the admin. Workers are named by
-their public keys. An *aggregate* is the sum of guests' updates. It is booked twice: as one update of the worker
-`derive_aggregate_key(sealer)`, and to each guest that it lists. A *page* is 256 consecutive updates of the history.
+An update in the history is either sealed or removed by the admin. Workers are named by their public keys. An aggregate
+is booked twice: as one update of the worker `derive_aggregate_key(sealer)`, and to each guest that it lists.
 """
 
 from __future__ import annotations

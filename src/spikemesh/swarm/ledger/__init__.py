@@ -1,6 +1,6 @@
 """A node's copy of the run: its records, its merged weights and the blobs that they need. It never uses the network.
 
-A *blob* is a file that is named by its hash, such as a delta. Start with `ledger.Ledger`, which uses the rest:
+Start with `ledger.Ledger`, which uses the rest:
     sums, buffers: Compute the merged weights and the shared buffers from stored blobs.
     chunks: Keeps large accumulators on disk.
     database_state: Loads what the database holds.

@@ -1,13 +1,13 @@
-"""Decide which blobs (files named by their hash) a node keeps, and delete the others.
+"""Decide which blobs a node keeps, and delete the others.
 
 The deltas of the tail must be kept. The rest of the disk budget holds the *archive*, the newest deltas of the history.
 They let peers follow a new manifest without downloading chunks, and let the admin undo updates. If two sealers sign at
 once, they also let the updates of the losing manifest return to the tail.
 
 The archive may have a million deltas, so it is never listed in memory. It is a range of positions in the history, which
-is read from disk in *pages* of 256 records. The ledger calls `update` after each change. That examines only a few
-*candidates*, the blobs that the change may have made unnecessary. A crash forgets the candidates, and `find_strays`
-finds the blobs that are left behind as a result.
+is read from disk page by page. The ledger calls `update` after each change. That examines only a few *candidates*, the
+blobs that the change may have made unnecessary. A crash forgets the candidates, and `find_strays` finds the blobs that
+are left behind as a result.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Archive:
                 return complete_from
 
             # Otherwise, what was known about the common start of both histories still holds. But the admin's return to
-            # a saved older model may seal removed updates again, whose deltas this node has never had.
+            # a restore point may seal removed updates again, whose deltas this node has never had.
             complete_from = min(self.complete_from, num_common)
             for entry in takewhile(lambda entry: entry.position < num_common, new.iter_differences(self._manifest)):
                 if entry.position >= complete_from and self._lacks_delta(entry):

@@ -1,11 +1,10 @@
 """Compute the run's buffers from the files in a node's store, and store the buffers of a new manifest.
 
-*Buffers* are tensors that are shared but not trained, such as BatchNorm statistics. Nodes average them instead of
-adding up changes. An update's delta may carry its worker's values, and to *fold* updates is to blend those values into
-the buffers, one update after another (`crdt.buffers` has the arithmetic).
+Nodes average buffers instead of adding up changes. An update's delta may carry its worker's values, and to *fold*
+updates is to blend those values into the buffers, one update after another (`crdt.buffers` has the arithmetic).
 
-A manifest refers to one file (a *blob*) with the result for its history, the *sealed* buffers. The ledger gets the
-current buffers by folding the tail into those (`fold_tail`). A node that signs a manifest calls `compute_sealed`.
+A manifest refers to one blob with the result for its sealed updates. The ledger gets the current buffers by folding the
+tail into those (`fold_tail`). A node that signs a manifest calls `compute_sealed`.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Keep accumulators on disk, so that a node's memory does not grow with the model.
 
-An `Accumulator` is a sum of updates, with one int64 per parameter. It is a tuple of immutable *chunks* of 65,536
-values, each of which produces its values on demand. The sum that a manifest lists is *sealed*, and its chunks are
-durable files (*blobs*). All other sums can be recomputed, so their chunks live in the ledger's `ChunkPool`, which is
-fast but does not survive the process. `WeightsView` reads an accumulator as weights. See docs/design/store.md.
+An `Accumulator` is a tuple of immutable chunks, each of which produces its values on demand. The chunks of the sealed
+sum are durable blobs. All other sums can be recomputed, so their chunks live in the ledger's `ChunkPool`, which is fast
+but does not survive the process. `WeightsView` reads an accumulator as weights. See docs/design/store.md.
 """
 
 from __future__ import annotations

@@ -1,13 +1,12 @@
-"""Decode what a node's database holds of its *ledger*, its copy of the run. Other processes read it this way too.
+"""Decode what a node's database holds of its ledger. Other processes read it this way too.
 
-The database has the admin's decisions (the *roster*), the current manifest and the records of the tail. The manifest's
-history is not there: it lies in separate files of 256 records (*pages*), which a `PageIndex` reads. Two more values
-save a starting node from reading them all:
+The database has the roster, the current manifest and the records of the tail. The manifest's history is not there: its
+pages are separate files, which a `PageIndex` reads. Two more values save a starting node from reading them all:
 
-- The *tallies* are running totals of the history, such as the number of updates of each worker.
+- The tallies are running totals of the history, such as the number of updates of each worker.
 - The *sum check* says which sums the node could not verify, or has found to be wrong.
 
-A lost database is rebuilt from signed copies among the node's other files (*blobs*), but without these two values.
+A lost database is rebuilt from signed copies among the node's blobs, but without these two values.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Keep a node's garbage collection from deleting the files of a manifest that the node is still downloading.
 
-A manifest refers by hash to files (*blobs*): the *pages* that hold its history, and the *chunks* of its sum. `CatchUp`
-fetches the pages first, and then the chunks, or the deltas from which it can compute them.
+`CatchUp` fetches the manifest's pages first, and then its chunks, or the deltas from which it can compute them.
 
 The ledger deletes every blob that its current state does not need. Downloading a large model takes long, and each
 update that arrives in the meantime would delete what has been downloaded so far. The ledger therefore also keeps

@@ -4,11 +4,11 @@ A sealer could sign a sum that is not the sum of the manifest's updates. Before 
 ledger therefore calls `review_change`, which recomputes the new sum from the old one and the node's own deltas.
 
 A node adopts even a wrong sum, because newcomers cannot check it, and refusing would split the node from them for good.
-Instead, it remembers the signer and *pins* its old model: it saves that model as a *restore point*, to which the admin
-can return the run. It also does so before any other change that it could not undo (`Review.needs_pin`).
+Instead, it remembers the signer and pins its old model, to which the admin can return the run. It also does so before
+any other change that it could not undo (`Review.needs_pin`).
 
-A `RecordSet` holds the decisions, the manifest and the tail, and a `Replica` adds their sum. An update is *visible* if
-it counts. See docs/design/restore-points.md.
+A `RecordSet` holds the decisions, the manifest and the tail, and a `Replica` adds their sum. See
+docs/design/restore-points.md.
 """
 
 from __future__ import annotations
@@ -117,8 +117,8 @@ def _recompute(
 
 def _is_restored(old: RecordSet, new: RecordSet) -> bool:
     """Return whether the admin has returned to a restore point between the two sets."""
-    # Each manifest builds on a *reset*, a decision that removes updates or a sealer, and each reset on an earlier one.
-    # Walk back along that lineage from the new manifest, until it joins the lineage of the old one.
+    # Each manifest builds on a history reset, and each reset on an earlier one. Walk back along that lineage from the
+    # new manifest, until it joins the lineage of the old one.
     roster = new.roster
     known = set(roster.iter_lineage(old.manifest.body.reset))
     added = takewhile(lambda ref: ref not in known, roster.iter_lineage(new.manifest.body.reset))

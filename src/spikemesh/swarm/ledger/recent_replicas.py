@@ -1,9 +1,9 @@
 """Remember a node's last few states, so that it can compare itself with a peer that is a little behind.
 
-A *replica* is a node's state in memory. Peers report two hashes of theirs: the *set digest* of its records, and the
-*digest* of the model that follows from them. Equal records must give equal models, but during training two nodes rarely
-have equal records at the same moment. The ledger therefore adds each new state here. Gossip looks up a peer's set
-digest to detect a differing model, and the node's statistics do so to tell how far behind the peer is.
+Peers report two hashes of their `Replica`: the *set digest* of its records, and the digest of the model that follows
+from them. Equal records must give equal models, but during training two nodes rarely have equal records at the same
+moment. The ledger therefore adds each new state here. Gossip looks up a peer's set digest to detect a differing model,
+and the node's statistics do so to tell how far behind the peer is.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a node's ledger (its copy of the run) needs from storage.
+"""What a node's ledger needs from storage.
 
 `spikemesh.swarm.store.Store` implements these protocols on disk, and the simulator implements them in memory.
 """
@@ -23,7 +23,7 @@ RUN_KEY = "run"
 
 
 class BlobStorage(Protocol):
-    """Byte strings (*blobs*), such as deltas, each stored under its BLAKE3 hash (`digest`).
+    """Blobs, each stored under its BLAKE3 hash (`digest`).
 
     `get`, `size` and `read_range` raise `BlobMissing` for a blob that is not stored. Only `get` verifies what it reads.
     """

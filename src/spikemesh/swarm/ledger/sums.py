@@ -1,7 +1,6 @@
 """Compute sums of updates from the files in a node's store, and store new sums.
 
-A sum is an `Accumulator`, with one integer per parameter. The sum of a manifest's history is *sealed*, and is stored in
-*chunks* of 65,536 values. Like a delta, each chunk is a *blob*, a file that is named by its hash. A chunk of zeros is
+Each sum is an `Accumulator`. The sum of the sealed updates is stored with one blob per chunk. A chunk of zeros is
 encoded in 0 bytes, and is not stored. The sums are used in three ways:
 
 - The ledger builds its `Replica`, the state in memory, whose sum is the sealed one plus the tail (`build_replica`,
@@ -55,7 +54,7 @@ class StoredSums:
         if len(blob) != update.delta_bytes or blake3(blob).digest() != update.delta_hash:
             raise InvalidData(f"the blob ({len(blob)} bytes) is not the record's delta ({update.delta_bytes} bytes)")
         delta = self._read_delta(blob)
-        # A delta may also carry *buffers*, such as BatchNorm statistics. Screening would not show what they do.
+        # A delta may also carry buffers, but screening would not show what they do.
         if delta.buffers and update.aggregate is not None:
             raise InvalidData("an aggregate must not carry buffers")
         decode_buffers(delta.buffers, self._buffer_specs)

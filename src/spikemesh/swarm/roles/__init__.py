@@ -5,13 +5,6 @@ Modules:
     sealer: A sealer signs manifests.
     scorer: A sealer scores the merged model for the validation curve.
     late_reset: A sealer keeps the updates that it has sealed while a decision of the admin was on its way.
-    aggregator: In a public run, a sealer also publishes the updates of *guests*, the workers without an invite, as
-        aggregates.
-    guest_queue, guest_places, guest_log: Which of those updates a sealer takes, and what has become of them.
-    schedule: When a sealer closes its batches, and when its guests hand over their updates.
-    submitter: A guest checks in with a sealer, and delivers its updates.
-    sent_updates: What has become of a guest's own updates.
-    sealer_choice: Which sealer a guest asks first, and when it pauses because its updates are not used.
 """
 
 from typing import Literal

@@ -3,9 +3,8 @@
 Any node that has the admin key can do this, whether or not it is a sealer. It never does so on its own initiative. The
 pure functions in `crdt.moderation` work out a *draft* of the decision, and this module signs and stores it.
 
-A decision that removes updates or a sealer contains a *history reset*, from which all later manifests must continue.
-The admin then also signs the first such manifest. Its sum comes from subtracting the removed deltas, or from a *restore
-point*, which is an older model that the node has saved. See docs/design/membership.md.
+With a history reset, the admin also signs the first manifest on that reset. Its sum comes from subtracting the removed
+deltas, or from a restore point. See docs/design/membership.md.
 """
 
 from __future__ import annotations

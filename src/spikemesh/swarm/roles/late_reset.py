@@ -1,8 +1,7 @@
 """Keep the training that a sealer has sealed while a history reset was on its way.
 
-A *history reset* is the admin's decision to remove updates or a sealer. Its manifest wins even if it lists far fewer
-updates than the others have sealed since. Those updates normally return to the tail, but that takes their deltas, and
-nodes delete old deltas.
+The manifest of a history reset wins even if it lists far fewer updates than the others have sealed since. Those updates
+normally return to the tail, but that takes their deltas, and nodes delete old deltas.
 
 A sealer does not need them, because its own sum includes them. It subtracts from that sum what the reset removes, and
 signs a manifest that obeys the reset and lists the later updates too. That manifest has the longer history, and so

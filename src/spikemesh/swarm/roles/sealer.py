@@ -1,7 +1,7 @@
 """Seal the tail before it fills anyone's disk, if the admin has named this node as a sealer.
 
-To *seal* is to sign a manifest that moves the tail into the history, and lists the hashes of the new sum, one per
-*chunk* of it. Nodes must keep every delta of the tail, but may delete sealed ones.
+Each manifest moves the tail into the history, and lists the hashes of the new sum, one per chunk. Nodes must keep every
+delta of the tail, but may delete sealed ones.
 
 Sealers do not coordinate. They take turns by waiting for different times. If two seal at once anyway, all nodes pick
 the same winner, and the updates that only the loser has sealed return to the tail. See docs/design/membership.md.
@@ -216,11 +216,11 @@ def _has_void_manifest(records: RecordSet) -> bool:
 def sign_draft(
     ledger: Ledger, draft: Manifest, chunks: tuple[BlobRef, ...], key: Identity, restored: Buffers | None = None
 ) -> Manifest:
-    """Complete an unsigned manifest with its sum and its *buffers* (averaged tensors), and sign it.
+    """Complete an unsigned manifest with its sum and its buffers, and sign it.
 
     Args:
         chunks: The hashes and sizes of the stored chunks of the sum.
-        restored: The buffers of the saved older model that the draft returns to. If None, they are computed.
+        restored: The buffers of the restore point that the draft returns to. If None, they are computed.
     """
     buffers = ledger.seal_buffers(draft, restored)
     body = replace(draft.body, chunks=chunks, buffers=buffers, curve=_cut_curve(ledger, draft))

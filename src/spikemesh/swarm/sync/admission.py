@@ -1,7 +1,7 @@
-"""Validate incoming records and add them to the ledger, the node's copy of the run.
+"""Validate incoming records and add them to the ledger.
 
-The sync backends pass `admit` the records that they get from peers or buckets (shared storage). A record contains only
-the hash of its delta, which is downloaded separately. Each record is *admitted* in these steps:
+The sync backends pass `admit` the records that they get from peers or buckets. A record contains only the hash of its
+delta, which is downloaded separately. Each record is *admitted* in these steps:
 
 1. Decode the record, check that it counts under this node's decisions and manifest, and verify its signatures.
 2. Download and validate its delta, if the disk budget has room for it.

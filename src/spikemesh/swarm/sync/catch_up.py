@@ -1,15 +1,13 @@
 """Adopt newer manifests, whether this node is one manifest behind or has just joined.
 
-Gossip calls `offer`, which queues a manifest, and a bucket (shared storage) calls `adopt` directly. A manifest is
-adopted if it has a higher *rank* than the node's: it follows a later removal by the admin, or else has a longer
-history.
+Gossip calls `offer`, which queues a manifest, and a bucket calls `adopt` directly. A manifest is adopted if it has a
+higher rank than the node's.
 
-To adopt a manifest, a node needs the *pages* that hold its history, its *buffers* (tensors that are averaged instead of
-summed), and the *chunks* into which its sum is cut. The manifest holds the hashes of all these, so no source can forge
-them. The node gets the chunks in one of two ways, and prefers the one that downloads less:
+To adopt a manifest, a node needs its pages, its buffers and its chunks. The manifest holds the hashes of all these, so
+no source can forge them. The node gets the chunks in one of two ways, and prefers the one that downloads less:
 
 - It adds the newly sealed deltas to the chunks of an older manifest, and subtracts the removed ones.
-- It downloads the chunks, which is called loading a snapshot.
+- It downloads the chunks, as a snapshot.
 
 The older manifest may itself be only partly downloaded. A download therefore survives both a restart and a newer
 manifest. See docs/design/membership.md.
@@ -321,7 +319,7 @@ class CatchUp:
         pages = [page for page in signed.body.pages if page.hash not in known or page in last_page]
         await _for_each(pages, lambda page: self._fetch_unless_stored(page, sources))
 
-        # Only now can the node check that the sealer has kept the history from the admin's latest removal (*reset*).
+        # Only now can the node check that the sealer has kept the history that the manifest's reset fixes.
         manifest = Manifest(signed, await self._offload(ledger.index.open_history, signed.body))
         if not await self._offload(ledger.roster.starts_with_reset, manifest):
             raise InvalidData("the manifest's history does not start with that of its reset")

@@ -1,8 +1,8 @@
 """Download blobs from peers and buckets.
 
-A *blob* is data that is named by its hash, such as a delta, so any source will do and the result can be verified. A
-running node calls `Downloader.download`, which tries both peers and buckets (shared storage). `fetch_blob` is the half
-that asks peers. It gets a small blob in one request, and leaves one above `PART_BYTES` (1 MiB) to `multipart`.
+Any source will do, because the result is verified against its hash. A running node calls `Downloader.download`, which
+tries both peers and buckets. `fetch_blob` is the half that asks peers. It gets a small blob in one request, and leaves
+one above `PART_BYTES` (1 MiB) to `multipart`.
 
 A request for a small blob has a *deadline*, which is based on this node's estimated download speed. A source that
 misses the deadline is marked as *slow*, and the next source is asked as well. For a large blob, all sources are asked

@@ -1,7 +1,7 @@
 """Download a large blob in parts from several peers (its *sources*) at once, and verify each part on arrival.
 
-A *blob* is data that is named by its hash, such as a delta. `downloader` comes here for one that is larger than a
-part, which has `PART_BYTES` (1 MiB). The blob's own hash cannot verify a single part, so the download has three steps:
+`downloader` comes here for a blob that is larger than a part, which has `PART_BYTES` (1 MiB). The blob's own hash
+cannot verify a single part, so the download has three steps:
 
 1. Every source is asked for its *part list*, which holds the hash of each part. Sources whose lists are identical form
    a group.

@@ -133,7 +133,7 @@ async def call_peer(
 
 
 async def fetch_genesis(transport: Transport, peer: PeerAddress, expected_run_id: bytes) -> Genesis:
-    """Download a run's genesis, which is its immutable definition.
+    """Download a run's genesis.
 
     The peer need not be trusted. The run id is the hash of the genesis, so a forged genesis is detected.
     """

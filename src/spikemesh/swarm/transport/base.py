@@ -34,7 +34,7 @@ It is a quarter of the slowest supported link, because the peer may be sending t
 
 
 Route = Literal["direct", "relayed"]
-"""Whether the data of a connection goes straight to the peer, or through a forwarding server (a *relay*)."""
+"""Whether the data of a connection goes straight to the peer, or through a relay."""
 
 Handler = Callable[[bytes, bytes], Awaitable[bytes]]
 """`await handler(peer_id, request)` returns the reply. Its exceptions are logged locally and not sent to the peer."""

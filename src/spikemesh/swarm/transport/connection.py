@@ -1,8 +1,8 @@
 """One QUIC connection to a peer, made with the iroh library. It carries requests in both directions.
 
 Each request uses its own bidirectional stream, with one *frame* (a kind, a length and a body) in each direction. A side
-that gives up on a request must abort (*reset*) the stream. If that side merely discarded the stream object, the other
-side would think that the stream had ended normally.
+that gives up on a request must reset the QUIC stream. If that side merely discarded the stream object, the other side
+would think that the stream had ended normally.
 
 `P2PTransport` calls `request` to send, and runs `serve` to receive. In both directions, a request waits for one of a
 fixed number of *permits*. All connections share the `Dispatcher`, which holds the permits for incoming requests and
@@ -88,7 +88,7 @@ class Connection:
         self.opened_s = asyncio.get_running_loop().time()
         self.last_used_s = self.opened_s
         self.last_incoming_s = self.opened_s
-        self.last_chosen_s = 0.0  # When the pool last picked this connection for a request.
+        self.last_chosen_s = 0.0  # When the connection pool last picked this connection for a request.
         quic.set_max_concurrent_bi_streams(limits.max_requests_per_peer)
         quic.set_max_concurrent_uni_streams(0)
         quic.set_receive_window(RECEIVE_WINDOW_BYTES)

@@ -1,9 +1,8 @@
 """Connect to a peer by every route at once: its direct addresses, its home relay, and the run's other relays.
 
-A *relay* is a server that forwards traffic between nodes that cannot connect directly. A peer listens at only one, its
-*home relay*, which changes when the peer moves. Any other relay stays silent, so the attempts overlap instead of
-waiting for each other to fail. Trying all relays is called a *sweep*. `ConnectionPool` calls `choose_relays`, and then
-`connect`.
+A peer listens only at its home relay, which changes when the peer moves. Any other relay stays silent, so the attempts
+overlap instead of waiting for each other to fail. Trying all relays is called a *sweep*. `ConnectionPool` calls
+`choose_relays`, and then `connect`.
 
 The QUIC library, iroh, lets the first answer decide a handshake, and remembers each address for a minute. If another
 node answers at one of the addresses, the peer is unreachable for that minute, even through a relay. This happens

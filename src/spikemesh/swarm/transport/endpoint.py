@@ -1,7 +1,7 @@
-"""Open an *endpoint* of the QUIC library iroh, and find the address that the node gives to its peers.
+"""Open an endpoint of the QUIC library iroh, and find the address that the node gives to its peers.
 
-An endpoint is the object that owns the UDP sockets, and `P2PTransport` opens one when it starts. A *relay* is a server
-that forwards traffic between nodes that cannot connect directly. Peers reach an endpoint through its *home relay*.
+An endpoint is the object that owns the UDP sockets, and `P2PTransport` opens one when it starts. Peers reach an
+endpoint through its home relay.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """The peer-to-peer transport: QUIC connections made with the iroh library and addressed by public key.
 
-A transport has one iroh *endpoint*, the object that owns the UDP sockets. Normally, one connection per peer carries the
-requests in both directions. Peers that cannot connect directly meet through a forwarding server, a *relay*. This module
-puts the parts together: `Dialer` opens connections, `ConnectionPool` keeps them, `Dispatcher` limits incoming requests,
-and `Uplink` limits the upload rate.
+A transport has one iroh endpoint. Normally, one connection per peer carries the requests in both directions. Peers that
+cannot connect directly meet through a relay. This module puts the parts together: `Dialer` opens connections,
+`ConnectionPool` keeps them, `Dispatcher` limits incoming requests, and `Uplink` limits the upload rate.
 
 When a peer's process is killed, iroh takes 30 s to report the connection as closed. The transport notices sooner. If
 nothing arrives for a while during a request, not even a QUIC acknowledgment, the connection counts as *stale* and the

@@ -23,8 +23,8 @@ class SharedDial:
     """A connection attempt shared by several requests.
 
     The attempt is canceled once no request is waiting for it, unless it `is_sweep`. A *sweep* looks for the peer at
-    each of the run's relays (forwarding servers), one shortly after another. Sweeps are rationed, so a request with a
-    short timeout must not end one before it has reached the last relay.
+    each of the run's relays, one shortly after another. Sweeps are rationed, so a request with a short timeout must not
+    end one before it has reached the last relay.
     """
 
     def __init__(self, task: asyncio.Task[Connection], *, is_sweep: bool) -> None:

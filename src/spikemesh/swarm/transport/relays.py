@@ -1,4 +1,4 @@
-"""Decide which *relays* a node uses: servers that forward traffic between nodes that cannot connect directly.
+"""Decide which relays a node uses.
 
 The default is the *public relays*, which the makers of the QUIC library iroh operate. The node's options or its ticket
 can name others. No other module may turn such a setting into relays to contact, so that the rules here always apply.

@@ -58,8 +58,8 @@ class MemoryBudget:
     """Bounds the memory of requests in progress by canceling some of them.
 
     Nobody waits for memory, because a peer that never finishes its request or never reads the reply could then block
-    everyone else. The peer that holds the most loses its newest request instead. A new peer's first message
-    (its *greeting*, which shows its invite) is small, so it gets through.
+    everyone else. The peer that holds the most loses its newest request instead. A new peer's greeting, which shows its
+    invite, is small, so it gets through.
     """
 
     def __init__(self, max_bytes: int) -> None:

@@ -1,8 +1,7 @@
 """Show the demo's nodes: as a live table on a terminal, and as a line every ten seconds otherwise.
 
-The demo's loop polls each node's saved statistics, and passes them to `SwarmDisplay.update`. The *digest* is a hash
-of a node's merged weights, so the nodes agree when their digests are equal. A node's *credit* is the number of
-its tokens that count.
+The demo's loop polls each node's saved statistics, and passes them to `SwarmDisplay.update`. The nodes agree when their
+digests are equal. A node's *credit* is the number of its tokens that count.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Draw a spike raster in the terminal for `spikemesh generate --watch`.
 
 Each line shows one token, with a mark for each neuron that fired for it. As in the playground, these are evenly spaced
-neurons of evenly spaced *populations* (layers of neurons). If the model has a *copy head*, which raises the logits of
-recent tokens, the line also shows the *copy source*: the earlier occurrence of the token that has contributed most.
+neurons of evenly spaced layers. If the model has a copy head, the line also shows the *copy source*: the earlier
+occurrence of the token that has contributed most.
 """
 
 from __future__ import annotations

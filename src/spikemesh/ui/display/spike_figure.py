@@ -1,9 +1,8 @@
 """Draw the figure of `spikemesh generate --watch` as SVG or PNG.
 
 The figure shows a language model's spikes on a piece of text, which runs from left to right. Below the text is a spike
-raster for each of up to `MAX_POPULATIONS` evenly spaced *populations* (layers of neurons). If the model has a *copy
-head*, which raises the logits of recent tokens, an arc above the text links a token to its *source*: the earlier
-occurrence that has contributed most.
+raster for each of up to `MAX_POPULATIONS` evenly spaced layers of neurons. If the model has a copy head, an arc above
+the text links a token to the earlier occurrence that has contributed most.
 
 All lengths are in points (72 per inch, where CSS has 96 pixels), measured from the top left corner.
 """

@@ -1,6 +1,6 @@
 """Split the flat vector of a model's trainable parameters into fixed-size blocks, called chunks.
 
-Nodes sum, hash and transfer parameter updates chunk by chunk. A *coordinate* is an index into the vector.
+Nodes sum, hash and transfer parameter updates chunk by chunk.
 
 Shape letters: C is the number of chunks, and K is the number of coordinates passed in.
 """

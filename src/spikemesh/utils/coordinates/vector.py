@@ -1,6 +1,6 @@
 """Access a flat parameter vector one tile at a time, so that the whole vector need not be in memory.
 
-A *coordinate* is an index into the vector, and a *tile* is a slice of about a million coordinates.
+A *tile* is a slice of about a million coordinates.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Find models in the local Hugging Face Hub cache by repository id, such as `distilbert/distilgpt2`.
 
-The cache keeps the files of each downloaded commit in a *snapshot* folder, `models--OWNER--NAME/snapshots/COMMIT`.
-A checkpoint merge can therefore take an id in place of a path, and show the id in its messages. Nothing is downloaded.
+The cache keeps the files of each downloaded commit in the folder `models--OWNER--NAME/snapshots/COMMIT`. A checkpoint
+merge can therefore take an id in place of a path, and show the id in its messages. Nothing is downloaded.
 
 This module also tells a Hub dataset and a URL from a local path, and checks that a local dataset exists.
 """

@@ -1,9 +1,8 @@
-// Adds a delta (a sparse 4-bit weight update) to an accumulator, the int64 array that holds the exact sum of all
-// deltas.
+// Adds a delta to an int64 accumulator.
 //
-// Parameters are split into *chunks*, and a delta has values for only some parameters of a chunk. Each of these *sent*
-// values is the integer level * unit: a 4-bit code selects the level, and a scale byte, shared by a group of 64 values,
-// selects the unit. The kernel adds weight * level * unit at the value's position in its chunk.
+// A delta has values for only some parameters of a chunk. Each of these *sent* values is the integer level * unit: a
+// 4-bit code selects the level, and a scale byte, shared by a group of 64 values, selects the unit. The kernel adds
+// weight * level * unit at the value's position in its chunk.
 //
 // Each chunk has a *section* of bytes: its codes (two per byte, low nibble first), its encoded positions and its
 // scales. The caller has already decoded the positions. `before` and `after` have one array per chunk with sent values.

@@ -1,10 +1,10 @@
 // Python bindings of the kernels for deltas (sparse 4-bit weight updates). They check all array sizes and release the
 // GIL while a kernel runs.
 //
-// Parameters (*coordinates*) are split into *chunks*, and a delta has values for only some parameters of a chunk, its
-// *sent* values. An encoded delta consists of a *chunk table*, which gives each chunk's sizes and position encoding,
-// and of one *section* of bytes per chunk. A sent value is level * unit. Its 4-bit *code* selects one of 16 integer
-// *levels*, and a *scale* byte gives the unit of a group of 64 values.
+// A delta has values for only some parameters of a chunk, its *sent* values. An encoded delta consists of a *chunk
+// table*, which gives each chunk's sizes and position encoding, and of one *section* of bytes per chunk. A sent value
+// is level * unit. Its 4-bit *code* selects one of 16 integer *levels*, and a *scale* byte gives the unit of a group of
+// 64 values.
 //
 // kernels/delta/delta.py wraps these functions and documents their arguments. A worker builds a delta with
 // select_largest, quantize and encode_positions. A node checks it with decode_sections, and adds it with accumulate.

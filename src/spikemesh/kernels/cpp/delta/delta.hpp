@@ -1,8 +1,7 @@
 // Kernels for deltas (sparse 4-bit weight updates): top-k selection, quantization, position coding and exact
 // accumulation. docs/design/wire-format.md specifies the format.
 //
-// A *coordinate* is an index into the flat parameter vector, and a *chunk* is a block of consecutive coordinates. A
-// delta has values for only some coordinates. These are its *sent* values, and a *position* is the index of a sent
+// A delta has values for only some coordinates. These are its *sent* values, and a *position* is the index of a sent
 // value within its chunk.
 //
 // A sent value is the integer level * unit. Its 4-bit code selects the level from a codebook. The sent values of a

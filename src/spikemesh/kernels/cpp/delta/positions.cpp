@@ -1,10 +1,10 @@
-// Encodes and decodes the positions at which a delta (a sparse weight update) has values, its *sent* values.
+// Encodes and decodes the positions at which a delta has values, its *sent* values.
 //
-// Parameters are split into *chunks* of up to 65,536. Each chunk stores its positions in one of three *forms*: nothing
-// if all values are sent, a bitmap, or Golomb-Rice coded gaps. A *gap* is the number of parameters skipped before a
-// sent value. Rice coding with parameter k first stores the low k bits of every gap (the *low parts*). It then stores
-// each gap >> k in unary, as that many zeros and a one (the *high* or *unary parts*). For example, the
-// positions 2 and 8 have the gaps 2 and 5. With k = 1, the low parts are 0 and 1, and the unary parts are 01 and 001.
+// Each chunk stores its positions in one of three *forms*: nothing if all values are sent, a bitmap, or Golomb-Rice
+// coded gaps. A *gap* is the number of parameters skipped before a sent value. Rice coding with parameter k first
+// stores the low k bits of every gap (the *low parts*). It then stores each gap >> k in unary, as that many zeros and a
+// one (the *high* or *unary parts*). For example, the positions 2 and 8 have the gaps 2 and 5. With k = 1, the low
+// parts are 0 and 1, and the unary parts are 01 and 001.
 //
 // Positions within a chunk fit in 16 bits. Bit offsets in an encoding also fit, since no valid encoding is longer than
 // the bitmap. The code therefore works with 16-bit integers, which keeps the data compact.

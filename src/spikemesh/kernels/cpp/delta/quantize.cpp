@@ -1,4 +1,4 @@
-// Quantizes the values of a delta (a sparse weight update) to 4 bits.
+// Quantizes the values of a delta to 4 bits.
 //
 // Each value is approximated by level * unit. Its 4-bit *code* selects the level from a codebook of 16 integers. Each
 // *group* of 64 values shares a *scale* byte, which encodes the unit as a tiny float. The quantizer tries a few scales

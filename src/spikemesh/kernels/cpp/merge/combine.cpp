@@ -1,9 +1,7 @@
 // `combine` merges a slice of several checkpoint tensors elementwise, and rounds each exact result once. `scan` counts
 // the nonzero and non-finite values of one tensor, and finds their range. combine.hpp declares both.
 //
-// A *coordinate* is an element's index, and each input has an integer *weight*. The *base* is the tensor that the
-// inputs were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base there, or if
-// the job's `mask` is set there.
+// combine.hpp explains the weights, the base and the active inputs.
 //
 // `combine_as` is the main loop. It lets fast_path.hpp merge as far as it can, and gives the rest to the *general
 // path*, `combine_block`. That decodes the elements to doubles, has vector_methods.hpp compute the results, encodes

@@ -1,9 +1,9 @@
 // Slow but always exact fallback of the checkpoint merge `combine`. It merges one element of several tensors, when the
 // inputs are float64 or when their weighted sum does not fit in doubles.
 //
-// Each input gives a term weight * value. Most methods skip a value that equals the *base*, the model that the inputs
-// were fine-tuned from, unless the element is `masked`. `apply_method` reduces the terms to a fraction: a sum of terms
-// over an integer. This file computes the fraction with a big integer (WideSum), and rounds it once.
+// Each input gives a term weight * value. Most methods skip a value that equals that of the base model, unless the
+// element is `masked`. `apply_method` reduces the terms to a fraction: a sum of terms over an integer. This file
+// computes the fraction with a big integer (WideSum), and rounds it once.
 #include "exact.hpp"
 
 #include <cmath>

@@ -2,8 +2,7 @@
 // float32, bfloat16 and float16, and all merge methods except MAX_MAGNITUDE. combine.cpp calls `combine_fast`, at the
 // end of this file.
 //
-// A *coordinate* is an element's index. Each input has an integer *weight*. The *base* is the tensor that the inputs
-// were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base there.
+// combine.hpp explains the weights, the base and the active inputs.
 //
 // The inputs usually have similar magnitudes at a coordinate, so their sum is exact in a double. The fast path tests
 // this by comparing their exponents, for one SIMD vector of coordinates at a time. It stops at the first vector that

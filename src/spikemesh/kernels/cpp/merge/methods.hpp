@@ -1,7 +1,6 @@
 // The methods by which `combine` merges checkpoint tensors, defined for one element. Start with `apply_method`.
 //
-// Each input gives a Term, which is its integer weight and its value. The *base* is the element of the model that the
-// inputs were fine-tuned from, or zero. An input is *active* if it differs from the base, or if the job's mask says so.
+// Each input gives a Term, which is its integer weight and its value. combine.hpp says which inputs are active.
 //
 // Every method reduces to a sum of weight * value terms, divided by an integer. exact.cpp evaluates that fraction with
 // big integers. vector_methods.hpp has the same methods for whole vectors, and falls back to these definitions.

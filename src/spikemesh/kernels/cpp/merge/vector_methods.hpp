@@ -1,9 +1,7 @@
 // The methods by which `combine` merges checkpoint tensors, for one SIMD vector of coordinates at a time. combine.cpp
 // calls `merge_vector`, at the end, for what fast_path.hpp cannot handle. methods.hpp has the scalar definitions.
 //
-// A *coordinate* is an element's index, and each input has an integer *weight*. The *base* is the tensor that the
-// inputs were fine-tuned from, or zero. An input is *active* at a coordinate if it differs from the base there, or if
-// the job's `mask` is set there.
+// combine.hpp explains the weights, the base and the active inputs.
 //
 // Doubles and Longs are vectors of double and int64. A comparison of vectors gives a mask, which is -1 in each lane
 // (element) where it is true and 0 elsewhere. Subtracting a mask therefore counts.

@@ -5,9 +5,9 @@
 //     y[t] = unit * min(1 + floor((u[t] - threshold) / unit), max_event) if u[t] >= threshold else 0
 //     v[t] = 0 if y[t] else u[t]
 //
-// y is the *event* that it sends, and u and v are its potential before and after the reset. The forward pass stores no
-// u, so the backward pass takes the same inputs and recomputes u into scratch memory. An event is a step function of u,
-// so the backward pass uses a smooth *surrogate* gradient, the derivative of an arctangent.
+// y is the event that it sends, and u and v are its potential before and after the reset. The forward pass stores no u,
+// so the backward pass takes the same inputs and recomputes u into scratch memory. An event is a step function of u, so
+// the backward pass uses a smooth *surrogate* gradient, the derivative of an arctangent.
 //
 // A *lane* is one neuron in one batch row. A lane's steps depend on each other, so the kernels vectorize across lanes.
 // There are two memory layouts, and each has its own kernels, so that no caller has to transpose. Time-major is torch's

@@ -4,11 +4,10 @@
 // At each step, the potential becomes u = leak * v + x. If u reaches the threshold, the neuron sends an event y and v
 // resets to 0. Otherwise v = u. The backward pass first recomputes u, and then walks back through the steps.
 //
-// A *lane* is one neuron in one batch row: lane = neuron * B + row. Steps depend on each other, so a SIMD vector
-// (Floats) holds kVecSize lanes. The kernels take one *tile* of four vectors through all steps, with its state in
-// registers. At one step, only the B lanes of a neuron are adjacent in memory. A vector is therefore loaded from one
-// address if B is a multiple of kVecSize, from two if B is a multiple of half that, and otherwise from a copy of the
-// tile.
+// The index of a lane (see lif.hpp) is neuron * B + row. Steps depend on each other, so a SIMD vector (Floats) holds
+// kVecSize lanes. The kernels take one *tile* of four vectors through all steps, with its state in registers. At one
+// step, only the B lanes of a neuron are adjacent in memory. A vector is therefore loaded from one address if B is a
+// multiple of kVecSize, from two if B is a multiple of half that, and otherwise from a copy of the tile.
 //
 // With `streaming`, outputs that are larger than the cache bypass it. `firing` selects binary or graded events at
 // compile time.

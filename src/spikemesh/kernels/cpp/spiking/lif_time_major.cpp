@@ -4,9 +4,9 @@
 // At each step, the potential becomes u = leak * v + x. If u reaches the threshold, the neuron sends an event y and v
 // resets to 0. Otherwise v = u. The backward pass first recomputes u, and then walks back through the steps.
 //
-// A *lane* is one neuron in one batch row: lane = row * N + neuron. Steps depend on each other, so a SIMD vector
-// (Floats) holds kVecSize lanes. The kernels take one *block* of 256 consecutive lanes through all steps, so that its
-// state stays in L1 cache.
+// The index of a lane (see lif.hpp) is row * N + neuron. Steps depend on each other, so a SIMD vector (Floats) holds
+// kVecSize lanes. The kernels take one *block* of 256 consecutive lanes through all steps, so that its state stays in
+// L1 cache.
 //
 // With `streaming`, outputs that are larger than the cache bypass it. `firing` selects binary or graded events at
 // compile time.

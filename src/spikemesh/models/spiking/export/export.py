@@ -177,8 +177,8 @@ def _check_destination(out: Path, *, force: bool) -> None:
 def _convert_tensors(weights: ModelWeights) -> dict[str, npt.NDArray[Any]]:
     """Return the parameters, the hash of the tokenizer, and the shuffles.
 
-    A *shuffle* is the fixed permutation of a block-sparse matrix's inputs. spikemesh derives the shuffles from a seed.
-    Storing them spares the exported code that step.
+    spikemesh derives the shuffles of the block-sparse matrices' inputs from a seed. Storing them spares the exported
+    code that step.
     """
     layout = weights.config.layout
     tensors: dict[str, npt.NDArray[Any]] = {name: weights.get_floats(name) for name in layout.tensor_shapes}

@@ -4,8 +4,8 @@ The model is a stack of residual blocks of leaky integrate-and-fire (LIF) neuron
 token at a time, and keeps a state of fixed size. Each layer's `forward` handles one token. It takes the layer's state,
 and returns its output and the new state.
 
-A neuron's input is its *current*, and what it sends when it fires is an *event*: an integer up to `max_event`, times
-a fixed unit. The constants below must equal those with which spikemesh has trained the model.
+A neuron turns its input current into graded spikes ("events"): integers up to `max_event`, times a fixed unit. The
+constants below must equal those with which spikemesh has trained the model.
 
 Shapes: B batch, L tokens, D model width, N neurons, M memory channels, G groups, W copy window, V vocabulary.
 """

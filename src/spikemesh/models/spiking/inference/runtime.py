@@ -1,8 +1,7 @@
 """Run a model with the C runtime (`runtime/spikemesh.h`), without torch.
 
 A `Runtime` holds the weights as a model file, and a `Session` holds the state of one text. C finds the tensors through
-the file's *index*, a table of offsets. A *population* is a layer of neurons, and an *event* is what a neuron sends when
-it fires. The *copy head* raises the logits of recent tokens.
+the file's index.
 
 Example:
     runtime = Runtime(read_model_file(path))

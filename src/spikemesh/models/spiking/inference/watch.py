@@ -1,8 +1,8 @@
 """Record what happens inside a spiking model while it reads a prompt and continues it.
 
-The recording feeds the spike plots of the terminal, the figures and the dashboard. It has the events of every
-*population* (layer of neurons). It also says which tokens the *copy head* has helped to predict, if the model has one.
-That head raises the logits of recent tokens.
+The recording feeds the spike plots of the terminal, the figures and the dashboard. It has the events of every layer of
+neurons. It also says which tokens the copy head has helped to predict, if the model has one. That head raises the
+logits of recent tokens.
 
 Shapes: L tokens (time), N neurons in a population.
 """

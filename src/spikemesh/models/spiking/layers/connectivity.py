@@ -1,7 +1,6 @@
 """What the torch layers share with code that must work without torch, such as the model config and `inference`.
 
-That is the *shuffle*, the fixed permutation of a block-sparse layer's inputs, and the constants of the norm and the
-*copy head*, which raises the logits of recent tokens.
+That is the shuffle of a block-sparse layer's inputs, and the constants of the norm and the copy head.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Leaky integrate-and-fire (LIF) neurons as pure functions, with one time step per token.
 
-A neuron adds its input current to its membrane potential, and sends an *event* when the potential reaches a threshold.
+A neuron adds its input current to its membrane potential, and sends an event when the potential reaches a threshold.
 `beta` is the fraction of the potential that is retained from one step to the next, as in snnTorch. With `max_event=1`,
 an event is a binary spike. Otherwise it is a graded spike, as on Loihi 2 (Orchard et al. 2021): a small integer that
 says how far the potential exceeded the threshold.

@@ -19,9 +19,9 @@ from spikemesh.models.spiking.layers.functional import lif
 class LIF(nn.Module):
     """A population of leaky integrate-and-fire neurons, each with a learnable decay and threshold.
 
-    At each token, the potential becomes `beta * v + x`. If that reaches the threshold, the neuron sends an *event* (a
-    spike) and resets to 0. The decay is beta = sigmoid(leak_logit), so it stays in (0, 1) for any value of the
-    parameter. `functional.lif_step` has the full equations.
+    At each token, the potential becomes `beta * v + x`. If that reaches the threshold, the neuron sends an event and
+    resets to 0. The decay is beta = sigmoid(leak_logit), so it stays in (0, 1) for any value of the parameter.
+    `functional.lif_step` has the full equations.
 
     Args:
         beta: Initial fraction of the potential that is retained per token, in (0, 1).

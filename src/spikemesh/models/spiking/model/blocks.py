@@ -7,8 +7,8 @@ A block adds to the residual stream u:
     h    = LIF([norm(x * silu(g)), norm(recurrence(W_memory a))])
     u    = u + W_out h
 
-LIF is a *population* (layer) of leaky integrate-and-fire neurons, and the optional gated recurrence is the block's
-memory. The matrices are block-diagonal, so a *shuffle* (a fixed permutation) before each lets their groups mix.
+LIF is a layer of leaky integrate-and-fire neurons, and the optional gated recurrence is the block's memory. The
+matrices are block-diagonal, so a fixed shuffle before each lets their groups mix.
 
 Each layer's `forward` takes the state before the first token, and returns the state after the last one. The
 constructors leave the weights at zero, and `init.py` fills them in.

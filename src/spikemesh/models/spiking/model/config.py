@@ -11,9 +11,8 @@ With u as the residual stream, the model computes for each token:
     logits = copy_head(W_head LIF(conv(norm(fold(u)))))
 
 `norm` is an RMS norm without weights, and `conv` is a causal convolution per channel. Each LIF is a *population*
-(layer) of neurons, whose outputs are *events*: spikes of an integer size. Every matrix multiplies only events, because
-the real-valued stream passes through neurons first. This is the membrane shortcut of MS-ResNet (Hu et al. 2021). The
-gate is that of SwiGLU (Shazeer 2020).
+(layer) of neurons. Every matrix multiplies only events, because the real-valued stream passes through neurons first.
+This is the membrane shortcut of MS-ResNet (Hu et al. 2021). The gate is that of SwiGLU (Shazeer 2020).
 
 A block's matrices are block-sparse: a fixed permutation of the inputs (the *shuffle*), and then a block-diagonal matrix
 with 1 / `density` groups. The gated `recurrence` is a block's *memory*: a moving average per channel, with a learned

@@ -1,8 +1,8 @@
 """The model's forward pass from fused Triton kernels, for training on a GPU.
 
 It computes what `blocks.py` and `module.py` do, with far fewer kernel launches, so a change there must be repeated
-here. *Currents* are the inputs of neurons, and *events* are their outputs. A block-sparse matrix reads its inputs in a
-fixed permutation, the *shuffle*, so each neuron writes its events straight to its `destination` row.
+here. A block-sparse matrix reads its inputs shuffled, so each neuron writes its events straight to its `destination`
+row.
 
 Activations are feature-major: contiguous as [N, L, B]. The residual stream travels as two tensors: `u`, and the
 `branch` that the previous layer adds to it. The next layer does that addition while it reads the stream for its norm.

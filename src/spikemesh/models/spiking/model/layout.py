@@ -3,10 +3,8 @@
 Model files, the optimizer, the runtime and the resource estimates read a `ModelLayout`. `module.py` has the
 computation, and names its parameters in the same way.
 
-A *population* is a layer of neurons, and *events* are their outputs. A matrix is block-sparse: it permutes its inputs
-by a fixed *shuffle*, and then each group of outputs reads one group of inputs. Its *compact* form holds only these
-blocks, and its *dense* form is the full matrix. A *synapse* is an entry of a block, and the *fan-in* is the number of
-synapses per output.
+`weights` explains the compact and the dense form of a block-sparse matrix. A *synapse* is an entry of a block, and the
+*fan-in* is the number of synapses per output.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 There is no attention. Earlier tokens affect later ones only through a state of fixed size, so the model is causal by
 construction. The state holds the membrane potentials, the latest inputs of the convolutions, each block's gated
-recurrence, and a window of recent tokens, whose logits the *copy head* raises.
+recurrence, and a window of recent tokens, whose logits the copy head raises.
 
 Shapes: B batch, L tokens, V vocabulary.
 """

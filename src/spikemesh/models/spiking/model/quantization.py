@@ -7,7 +7,7 @@
 | the embedding [tokens, width]                  | 8 bits | 8 bits | row           |
 
 All other tensors are small and stay float32. The functions do not need torch. They take a block-sparse matrix in its
-*compact* form [groups, inputs per group, outputs per group], whose scales are [groups, outputs per group]. Two 4-bit
+compact form [groups, inputs per group, outputs per group], whose scales are [groups, outputs per group]. Two 4-bit
 values share a byte along the last axis.
 """
 

@@ -3,8 +3,8 @@
 `inference.Runtime` first tries `find_runtime_file`, which reuses the memory-mapped file that the weights were read
 from. Otherwise `build_runtime_file` copies them into a file in memory.
 
-C reads a file's *index*, a tensor of settings and offsets, while Python reads its JSON header. A hostile file could
-describe a different model in each. A file is therefore reused only if its index equals the one that Python computes.
+C reads a file's index, while Python reads its JSON header. A hostile file could describe a different model in each. A
+file is therefore reused only if its index equals the one that Python computes.
 """
 
 from __future__ import annotations

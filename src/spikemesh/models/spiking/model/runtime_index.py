@@ -1,7 +1,5 @@
 """The index that lets the C runtime read a model file without parsing JSON or sampling shuffles.
 
-A *shuffle* is the fixed permutation of a block-sparse matrix's inputs, and a *compact* file stores only the blocks.
-
 The index is the first tensor of a compact file. It is a sequence of 32-bit words: the config, the tokenizer, and then
 each tensor's offset and each shuffle, in the order in which `runtime/spikemesh.c` loads them. docs/design/model-file.md
 specifies it.

@@ -1,6 +1,6 @@
 """Measure spike rates, which the trainer reports at every step so that a node can warn about silent neurons.
 
-The rate of a *population* (a layer of neurons) is the fraction of its neurons that fire at a token.
+The rate of a population is the fraction of its neurons that fire at a token.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """A model's weights as NumPy arrays, with conversions between their forms. This module does not need torch.
 
-A matrix is block-sparse, and has two forms. The *compact* form holds only its blocks, as [groups, inputs per group,
-outputs per group]. Their positions follow from the *shuffle*, a permutation of the inputs that the config's
-`shuffle_seed` determines. The *dense* form is the full matrix [outputs, inputs], with zeros outside the blocks. All
-other tensors are the same in both forms.
+A matrix is block-sparse, and has two forms. The compact form holds only its blocks, as [groups, inputs per group,
+outputs per group]. Their positions follow from the shuffle of the inputs, which the config's `shuffle_seed` determines.
+The dense form is the full matrix [outputs, inputs], with zeros outside the blocks. All other tensors are the same in
+both forms.
 """
 
 from __future__ import annotations

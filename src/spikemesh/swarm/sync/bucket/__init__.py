@@ -4,8 +4,8 @@ docs/design/bucket.md is the specification. Start with `backend`, which decides 
 
 - `records` exchanges the records of the tail.
 - `decisions` exchanges the admin's decisions.
-- `manifests` exchanges manifests and *snapshots*, which are manifests that were uploaded together with their sum.
-- `blobs` transfers the large data that records and manifests refer to by hash, such as deltas and pieces of sums.
+- `manifests` exchanges manifests and snapshots.
+- `blobs` transfers the blobs that records and manifests refer to.
 - `repair` finds damaged objects and uploads them again. `needed` tells it which objects should exist.
 
 They name objects with `layout`, reach the storage through `client`, and space out their retries with `backoff`.

@@ -1,4 +1,4 @@
-"""The sync backend for a *bucket*: shared storage, such as S3, through which nodes sync without connecting.
+"""The sync backend for a bucket, through which nodes sync without connecting.
 
 This module decides when the node reads and writes. The parts that it creates, such as `BucketRecords`, each transfer
 one kind of object. Three tasks run side by side, so that none waits for another's transfers:

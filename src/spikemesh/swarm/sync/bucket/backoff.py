@@ -1,8 +1,8 @@
-"""Exponential backoff for the objects in a bucket (shared storage), so that one that keeps failing costs little.
+"""Exponential backoff for the objects in a bucket, so that one that keeps failing costs little.
 
-Time is counted in *polls*, the node's periodic passes over the bucket. The owner of a `Backoff` calls `start_poll` once
-per poll, skips each object that is not `is_due`, and calls `postpone` after an attempt that it does not want to repeat
-at once. An object's key is its hash or its name.
+Time is counted in polls of the bucket. The owner of a `Backoff` calls `start_poll` once per poll, skips each object
+that is not `is_due`, and calls `postpone` after an attempt that it does not want to repeat at once. An object's key is
+its hash or its name.
 """
 
 from __future__ import annotations

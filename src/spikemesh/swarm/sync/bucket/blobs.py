@@ -1,7 +1,6 @@
-"""Transfer blobs between a node's store and the folder `blobs/` of a bucket (shared storage).
+"""Transfer blobs between a node's store and the folder `blobs/` of a bucket.
 
-A *blob* is data that is named by its hash, such as a delta or a *chunk* (a piece of a manifest's sum). The modules that
-exchange records and manifests use this one for the blobs that those refer to.
+The modules that exchange records and manifests use this one for the blobs that those refer to.
 """
 
 from __future__ import annotations
@@ -22,8 +21,8 @@ class BucketBlobs:
     """Downloads and uploads blobs.
 
     A failed download is not always damage, because a bucket has the chunks of only some manifests, and may lack old
-    deltas. Failures are therefore only remembered, until the next *poll* (the node's periodic pass over the bucket). A
-    caller that knows which blobs should exist passes their hashes to `report_failures`.
+    deltas. Failures are therefore only remembered, until the next poll. A caller that knows which blobs should exist
+    passes their hashes to `report_failures`.
     """
 
     def __init__(self, context: NodeContext, client: BucketClient) -> None:

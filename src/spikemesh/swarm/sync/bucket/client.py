@@ -1,10 +1,10 @@
-"""An async client for a run's folder in a bucket (shared storage). All of `sync.bucket` reaches the storage through it.
+"""An async client for a run's folder in a bucket. All of `sync.bucket` reaches the storage through it.
 
 Anyone who can write to the bucket can damage its objects, so the client limits the size of each read, and can check an
 object against its expected hash. A node that finds an object missing or damaged *requests* it: it writes a marker to
 `wanted/`, and a member that sees the marker uploads the object again.
 
-The client also reads and writes the *genesis*, the run's definition, whose hash is the run's id.
+The client also reads and writes the genesis.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Exchange the admin's decisions through the folder `decisions/` of a bucket (shared storage).
+"""Exchange the admin's decisions through the folder `decisions/` of a bucket.
 
 Each object is one signed decision, and is named by the hash of its bytes (its *wire*). Decisions are only ever added,
-so syncing is a set union: in each *poll*, `BucketBackend` has the node download those that it lacks, and a member
-upload those that the bucket lacks. The *roster* is the set of all decisions that the node has.
+so syncing is a set union: in each poll, `BucketBackend` has the node download those that it lacks, and a member upload
+those that the bucket lacks.
 """
 
 from __future__ import annotations

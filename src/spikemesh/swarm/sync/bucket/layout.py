@@ -1,7 +1,7 @@
-"""The names of the objects in a run's folder of a bucket (shared storage).
+"""The names of the objects in a run's folder of a bucket.
 
-Most objects are named by a hash. A manifest is named by its *rank*, which decides which of two manifests wins. Object
-stores list names in ascending order, so the name is built to sort the winner first, and a reader can stop there.
+Most objects are named by a hash. A manifest is named by its rank. Object stores list names in ascending order, so the
+name is built to sort the winner first, and a reader can stop there.
 """
 
 from __future__ import annotations
@@ -46,9 +46,8 @@ def name_by_rank(folder: Folder, rank: Rank) -> str:
 def format_rank(rank: Rank) -> str:
     """Return the file name of a manifest. Each part is inverted, so that a listing starts with the highest rank.
 
-    The parts are in the order in which ranks compare them. The first three name the manifest's *history reset*, the
-    admin's latest removal of updates or of a sealer. Then come the length of the history, the tokens of the validation
-    curve's last point, and the manifest's hash.
+    The parts are in the order in which ranks compare them. The first three name the manifest's history reset. Then come
+    the length of the history, the tokens of the validation curve's last point, and the manifest's hash.
     """
     parts = (
         _invert_counter(rank.reset.num_removed_sealers),

@@ -1,13 +1,11 @@
-"""Exchange manifests through a bucket (shared storage). `BucketBackend` calls this in each of its periodic *polls*.
+"""Exchange manifests through a bucket. `BucketBackend` calls this in each of its periodic polls.
 
-A manifest refers by hash to *blobs*: the *pages* that hold its history, the *chunks* of its sum, and its *buffers*
-(tensors that are averaged instead of summed). Uploading the whole sum with every manifest would be expensive, so most
-manifests come only with their new deltas. A *snapshot* is a manifest whose chunks are in the bucket too. A newcomer
+A manifest refers by hash to its pages, its chunks and its buffers. Uploading the whole sum with every manifest would be
+expensive, so most manifests come only with their new deltas. Only a snapshot has its chunks in the bucket. A newcomer
 adopts the newest snapshot, and adds the deltas that were sealed after it.
 
-"Newest" means highest in *rank*, the order in which manifests replace each other. File names encode the rank, so that a
-listing starts with the newest. `BucketRepair` and a sealer's cleanup use the last section of the class. See
-docs/design/bucket.md.
+"Newest" means highest in rank. File names encode the rank, so that a listing starts with the newest. `BucketRepair` and
+a sealer's cleanup use the last section of the class. See docs/design/bucket.md.
 """
 
 from __future__ import annotations
@@ -80,10 +78,10 @@ class BucketManifests:
         return self.newest is not None and self.newest.rank >= rank
 
     def follow_roster(self) -> None:
-        """Take new decisions of the admin (a changed *roster*) into account.
+        """Take new decisions of the admin into account.
 
-        A manifest is *void* if a sealer has signed it after being removed, and is then forgotten. Manifests that were
-        invalid are read again, because a new decision may have named their signer as a sealer.
+        A manifest that a sealer has signed after its removal is forgotten. Manifests that were invalid are read again,
+        because a new decision may have named their signer as a sealer.
         """
         roster = self._context.ledger.roster
         if roster is self._roster:

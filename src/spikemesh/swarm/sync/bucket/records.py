@@ -1,9 +1,9 @@
-"""Exchange the records of the tail through the folder `updates/` of a bucket (shared storage).
+"""Exchange the records of the tail through the folder `updates/` of a bucket.
 
-A *record* is an update's signed bytes (its *wire*), and is named by their hash, its id. Its delta is uploaded first, to
-another folder, so a listed record implies that the bucket has received the delta.
+Each object is one record, and is named by its id. Its delta is uploaded first, to another folder, so a listed record
+implies that the bucket has received the delta.
 
-In each of its periodic *polls*, `BucketBackend` calls `download`, which lists the folder, and on a member then uploads
+In each of its periodic polls, `BucketBackend` calls `download`, which lists the folder, and on a member then uploads
 what that listing lacked. A sealer also deletes the records that it has sealed, which keeps listings short. Their deltas
 stay. To *request* a damaged object is to leave a marker that asks the members to upload it again.
 """

@@ -1,9 +1,4 @@
-"""`spikemesh config`: show or change a node's saved options, replace its signing key, or release its pins.
-
-A *restore point* is an older merged model that the node keeps in a file, until newer ones replace it. A *pin* is a
-restore point that is exempt from this rotation, because it has the model from before a change that the node could not
-recompute.
-"""
+"""`spikemesh config`: show or change a node's saved options, replace its signing key, or release its pins."""
 
 from __future__ import annotations
 

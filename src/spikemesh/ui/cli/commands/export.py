@@ -2,7 +2,7 @@
 
 There are three paths. A spiking model becomes one model file or, with `--format hf`, a folder for transformers. The run
 of another family becomes the folder that this family writes. A run that is trained with `spikemesh.attach` becomes a
-state dict or a LoRA adapter. A run's *genesis*, its immutable definition, says which kind of model it has.
+state dict or a LoRA adapter. A run's genesis says which kind of model it has.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """`spikemesh init`: create a new run and the folder of its first node.
 
-This module validates the options and prints the next steps. `lm.create` does the work, and writes the run's *genesis*:
-its immutable definition, with the architecture, the hyperparameters and the hash of the initial weights.
+This module validates the options and prints the next steps. `lm.create` does the work, and writes the run's genesis.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """`spikemesh plan`: estimate what a run asks of each worker, and how long it takes.
 
 `lm.plan.planner` computes all numbers. This module prints them in sections, each from a function that yields (label,
-text) rows. The `follower_` sizes are for a node that does not train. A *restore point* is an older merged model that a
-node keeps on disk.
+text) rows. The `follower_` sizes are for a node that does not train.
 """
 
 from __future__ import annotations

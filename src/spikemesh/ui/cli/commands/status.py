@@ -2,9 +2,6 @@
 
 The command never contacts the node. It reads the `NodeStatistics` that the node saves in its folder, and formats them
 as (label, text) rows, in which an empty label continues the row above.
-
-The *digest* is a hash of the merged model, and a peer has *diverged* if it has the same updates but another digest. A
-*notice* is a current warning or other message for the user.
 """
 
 from __future__ import annotations

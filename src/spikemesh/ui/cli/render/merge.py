@@ -1,8 +1,6 @@
 """Print the report of a merge, or the plan of a dry run. A *weight* here is a source's merge coefficient.
 
-`spikemesh merge` calls this. A *source* is an original checkpoint, which the report identifies by its *content hash*, a
-hash of its tensors. The *recipe* lists the sources and the options, and the *base* is the model that they were
-fine-tuned from. Paths and tensor names are untrusted, so they are escaped before they reach the terminal.
+`spikemesh merge` calls this. Paths and tensor names are untrusted, so they are escaped before they reach the terminal.
 """
 
 from __future__ import annotations

@@ -2,10 +2,6 @@
 
 A command such as `spikemesh admin ban` first passes an unsigned `Outcome` to `confirm_preview`, and signs its decision
 only if that returns True. `print_outcome` then shows the result.
-
-A *history reset* is a decision that removes updates or a sealer, and replaces the manifest of every node. A *restore
-point* is an older merged model in a file, and a *pin* is one that is exempt from the usual rotation. A *wrong sum* is a
-manifest whose sum does not match the updates that it lists.
 """
 
 from __future__ import annotations

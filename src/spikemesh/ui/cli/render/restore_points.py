@@ -1,9 +1,4 @@
-"""The list of a node's restore points in `spikemesh status`.
-
-A *restore point* is an older merged model that the node keeps in a file, so that the run can return to it. Newer points
-replace older ones. A *pinned* point is exempt from this rotation, because it has the model from before a change that
-the node could not recompute, and which could therefore be a forgery.
-"""
+"""The list of a node's restore points in `spikemesh status`."""
 
 from __future__ import annotations
 

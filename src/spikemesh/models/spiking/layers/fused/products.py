@@ -1,8 +1,8 @@
 """The block-sparse matrix products of `model/fused.py`, as cuBLAS calls on views.
 
 A matrix has G blocks, each of which maps one group of inputs to one group of outputs. The inputs are the neurons'
-outputs (*events*), already permuted into their groups and contiguous as [I, L, B]. Each group is thus a contiguous
-matrix, and a product is one `torch.bmm` without a copy. `layers/block_sparse.py` has the plain layer.
+events, already permuted into their groups and contiguous as [I, L, B]. Each group is thus a contiguous matrix, and a
+product is one `torch.bmm` without a copy. `layers/block_sparse.py` has the plain layer.
 
 Triton is not used here, because its `tl.dot` has no tensor cores on a T4.
 

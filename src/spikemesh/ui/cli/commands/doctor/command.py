@@ -1,7 +1,7 @@
 """The `doctor` subcommand, which runs all checks and prints their findings.
 
 The checks are in `machine`, `folder` and `network`. Each returns `Finding`s, whose state is ok, note or error. They
-examine the folder, peers and buckets (shared storage) that `spikemesh join` would use with the same arguments.
+examine the folder, peers and buckets that `spikemesh join` would use with the same arguments.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Checks of a node's folder for `spikemesh doctor`. They load each file with the code that `spikemesh join` uses.
 
-Every check takes the folder and the *genesis*, the run's immutable definition. It yields an `ok` or a `note`, or
-nothing. For a problem that would prevent joining it raises, and `check_folder` turns the exception into an error
-finding.
+Every check takes the folder and the genesis. It yields an `ok` or a `note`, or nothing. For a problem that would
+prevent joining it raises, and `check_folder` turns the exception into an error finding.
 """
 
 from __future__ import annotations
@@ -85,7 +84,7 @@ def check_health(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 
 def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Load the initial weights (`theta0`) and the ledger, which is the node's copy of the updates and their sum."""
+    """Load the initial weights (`theta0`) and the ledger."""
     from spikemesh.run.merged_weights import read_initial_tensors, read_records
     from spikemesh.run.startup import load_ledger
     from spikemesh.swarm.store import Store
@@ -109,7 +108,7 @@ def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 
 def check_restore_points(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
-    """Read each restore point (an older merged model that the node keeps) to its end, to detect damage."""
+    """Read each restore point to its end, to detect damage."""
     from spikemesh.run.restore.file import verify_point
     from spikemesh.run.restore.points import list_points
 

@@ -3,8 +3,7 @@
 The checks connect with a throwaway key, so they do not disturb a node that is running in the same folder. They also
 skip the `Hello` message with which a node introduces itself, so peers do not add the throwaway key to their peer lists.
 
-A *relay* is a server that forwards traffic between nodes that cannot connect directly, and a *bucket* is shared
-storage, such as an S3 prefix. A peer or bucket is probed by asking it for the *genesis*, the definition of the run.
+A peer or bucket is probed by asking it for the genesis.
 """
 
 from __future__ import annotations
