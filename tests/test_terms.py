@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent
+GLOSSARY = ROOT / "docs" / "reference" / "glossary.md"
 SUFFIXES = (".py", ".pyi", ".md", ".js", ".html", ".cpp", ".hpp")
 
 SWARM = ("src/spikemesh/swarm", "src/spikemesh/run", "docs/design/membership.md", "docs/design/wire-format.md")
@@ -21,6 +22,9 @@ MEMBERSHIP = (
 )
 """Elsewhere, a checkpoint merge and an adapter have a base."""
 
+PUBLIC_GUIDES = ("README.md", "docs/tutorial.md", "docs/how-to/organize.md", "docs/how-to/volunteer.md")
+"""Organizers and volunteers need only one word for the nodes that run a public run."""
+
 RETIRED = [
     ("contributions?", "update", ("src", "docs")),
     ("contributors?", "member", ("src", "docs")),
@@ -30,7 +34,10 @@ RETIRED = [
     (r"(?<!transport\.)(?<!`)bases?(?![0-9-]| class| model|config|exception)", "history reset", MEMBERSHIP),
     ("closures?", "invite revocation", SWARM),
     ("(clos(e|es|ed|ing)( the| an| its)?|open)[ _]invites?", "revoked or active invite", ("src", "docs")),
-    ("slots?(?!=True|__)", "permit", (*SWARM, "src/spikemesh/diloco", "docs/design")),
+    ("(upload|download|request|connection)[ _]slots?", "permit", ("src", "docs")),
+    ("(guest|free)[ _]places?|places?(?= at an? (aggregator|sealer))", "slot", ("src", "docs")),
+    (r"(?<!bert\.)pool(ers?|ing|ed)", "aggregator or aggregation", ("src", "docs")),
+    ("sealers?", "aggregator", PUBLIC_GUIDES),
     ("history", "metrics log", ("src/spikemesh/ui/dashboard", "src/spikemesh/run/monitor/metrics_log.py")),
     ("virtual.workers?", "guest", ("src", "docs")),
     ("verdicts?", "receipt", (*SWARM, "src/spikemesh/diloco/rounds", "docs/design")),
@@ -60,7 +67,34 @@ def test_retired_word_is_not_used(pattern: str, term: str, places: tuple[str, ..
     assert not uses, f"write {term!r} instead"
 
 
+def test_only_threads_connections_chunks_and_memory_have_pools() -> None:
+    pool = re.compile(r"(?<![a-z])pools?(?![a-z])", re.IGNORECASE)
+    other_pool = re.compile(r"(thread|connection|chunk|memory)[ _]?pool", re.IGNORECASE)
+    uses = []
+    for file in (*list_files("src"), *list_files("docs")):
+        text = file.read_text()
+        if pool.search(text) and not other_pool.search(text):
+            uses.append(str(file.relative_to(ROOT)))
+    assert not uses, "write 'aggregate' instead"
+
+
 def test_glossary_defines_each_term_once_in_order() -> None:
-    glossary = (ROOT / "docs" / "reference" / "glossary.md").read_text()
-    terms = re.findall(r"^- \*\*(.+?)\*\*", glossary.lower(), re.MULTILINE)
+    terms = re.findall(r"\*\*(.+?)\*\*", GLOSSARY.read_text().lower())
+    assert terms
     assert terms == sorted(set(terms))
+
+
+def test_only_the_glossary_defines_its_terms() -> None:
+    """A text defines a term by putting it in italics or in bold. Use it plainly instead, or link to the glossary."""
+    terms = re.findall(r"\*([\w -]+)\*", GLOSSARY.read_text())
+    singulars = [term.removesuffix("s") for term in terms]
+    alternatives = "|".join(term.replace(" ", r"[\s#/]+") for term in singulars)  # A term may span two lines.
+    definition = re.compile(rf"(?<![\w*])(\*\*?)({alternatives})s?\1(?![\w*])", re.IGNORECASE)
+    definitions = [
+        f"{file.relative_to(ROOT)}: {match[0]}"
+        for place in ("src", "docs", "README.md", "SECURITY.md", "CONTRIBUTING.md")
+        for file in list_files(place)
+        if file != GLOSSARY
+        for match in definition.finditer(file.read_text())
+    ]
+    assert not definitions, "\n".join(definitions)
