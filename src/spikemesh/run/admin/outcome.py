@@ -1,9 +1,6 @@
 """What an admin's command did or, in a preview, would do.
 
-`compare` derives an `Outcome` from the node's records before and after a decision. Their *roster* is the list of all
-decisions. A *history reset* is the part of a decision that removes updates or a sealer. A *restore point* is a file
-with an older merged model, and a *pinned* one does not expire. A *wrong sum* is a signed model that is not the sum of
-its updates.
+`compare` derives an `Outcome` from the node's records before and after a decision.
 """
 
 from __future__ import annotations
