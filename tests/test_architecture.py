@@ -67,12 +67,16 @@ NODE = "swarm.clock swarm.events swarm.extension swarm.identity swarm.ledger swa
 SWARM = f"swarm.crdt swarm.codec swarm.store swarm.transport {NODE}"
 BELOW_LEDGER = "utils.coordinates utils.files swarm.crdt swarm.codec swarm.store"
 BELOW_SYNC = f"{BELOW_LEDGER} swarm.transport swarm.clock swarm.events swarm.identity swarm.ledger"
+LEARNER_PARTS = "diloco.loss_requests diloco.round_length diloco.mirror diloco.drift_correction"
+LEARNER = f"diloco.learner {LEARNER_PARTS}"
 PUBLIC_SHARED = "public.protocol public.signs public.limits public.reasons"
 PUBLIC = f"public public.guest public.aggregator public.screening {PUBLIC_SHARED}"
 LM = "lm lm.tokenizer lm.data"
 SPIKING = "models.spiking.layers models.spiking.model models.spiking.inference models.spiking.pretrained"
 MODELS = f"models {SPIKING}"
-BELOW_LM = f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.outer diloco.policy diloco.ranks diloco.rounds"
+BELOW_LM = (
+    f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.outer diloco.policy diloco.ranks diloco.rounds {LEARNER}"
+)
 
 LAYERS: Mapping[str, Layer] = {
     **{name: _layer("utilities depend on nothing else") for name in UTILITIES},
@@ -127,7 +131,20 @@ LAYERS: Mapping[str, Layer] = {
         "numpy torch msgspec",
     ),
     "diloco.ranks": _layer("the processes of one worker only exchange tensors", "", "numpy torch msgspec"),
-    "diloco.policy": _layer("a policy connects a learner to a node", f"{UTILS} {SWARM} diloco diloco.outer", "msgspec"),
+    "diloco.loss_requests": _layer("the requests only pass between two threads", UTILS),
+    "diloco.round_length": _layer("the length of a round follows only from measured times"),
+    "diloco.mirror": _layer("a mirror only copies weights", f"{UTILS} diloco.outer", "numpy"),
+    "diloco.drift_correction": _layer(
+        "the correction reads the other workers' updates", f"{UTILS} {SWARM} diloco.outer", "numpy"
+    ),
+    "diloco.learner": _layer(
+        "the learner works on weights, and knows no node",
+        f"{UTILS} swarm.crdt swarm.codec diloco.outer {LEARNER_PARTS}",
+        "numpy",
+    ),
+    "diloco.policy": _layer(
+        "a policy only connects a learner to a node", f"{UTILS} {SWARM} diloco.outer diloco.learner", "msgspec"
+    ),
     "diloco.rounds": _layer(
         "the node's side of training needs no torch",
         f"{UTILS} {SWARM} run diloco.outer diloco.policy",
@@ -135,7 +152,8 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "diloco": _layer(
         "an attached model needs none of our own models",
-        f"{UTILS} swarm.crdt swarm.codec swarm.store {NODE} run diloco.outer diloco.policy diloco.ranks diloco.rounds",
+        f"{UTILS} swarm.crdt swarm.codec swarm.store {NODE} run {LEARNER} "
+        "diloco.outer diloco.policy diloco.ranks diloco.rounds",
         "numpy torch msgspec blake3 transformers",
     ),
     "public.protocol": _layer(
@@ -151,7 +169,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "public.guest": _layer(
         "a guest knows its aggregator only by its receipts",
-        f"{UTILS} {SWARM} diloco diloco.outer diloco.policy {PUBLIC_SHARED}",
+        f"{UTILS} {SWARM} {LEARNER} diloco.outer diloco.policy {PUBLIC_SHARED}",
         "msgspec blake3",
     ),
     "public.aggregator": _layer(
@@ -188,7 +206,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "lm.train": _layer(
         "training knows a model only as a family, a dataset only as batches, and nothing of peers",
-        f"{UTILS} swarm.codec run diloco diloco.outer diloco.ranks {LM}",
+        f"{UTILS} swarm.codec run diloco diloco.outer diloco.ranks {LEARNER} {LM}",
         "numpy torch msgspec blake3",
     ),
     "models.transformers": _layer(
@@ -228,8 +246,8 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "ui.cli": _layer(
         "a subcommand only parses and prints",
-        f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.ranks diloco.rounds public.reasons {LM} lm.train "
-        f"{MODELS} models.spiking.export ui.display ui.dashboard ui.site ui.demo",
+        f"{UTILS} {SWARM} kernels checkpoint run diloco diloco.ranks diloco.rounds {LEARNER} public.reasons "
+        f"{LM} lm.train {MODELS} models.spiking.export ui.display ui.dashboard ui.site ui.demo",
         "torch numpy msgspec typer rich",
     ),
     "__init__": _layer(

@@ -24,7 +24,7 @@ MAX_OUTCOMES = 16
 
 
 class Rejection(StrEnum):
-    """Why an aggregator has not used a guest's update. The guest puts this into words, so no aggregator's text is shown."""
+    """Why an aggregator has not used an update. The guest puts this into words, so it shows no other node's text."""
 
     BANNED = "banned"
     ROLLED_BACK = "rolled back"
@@ -44,7 +44,7 @@ class Rejection(StrEnum):
     HARMFUL = "harmful"
     """The aggregate raised the loss with this update, and not without it. The key loses its standing."""
     WITHHELD = "withheld"
-    """The aggregator could not check or publish the aggregate, or even its shortest step was harmful."""
+    """The aggregator could not screen the cohort or publish the result, or even its shortest step was harmful."""
     LOST = "lost"
     """An aggregator has taken the update, but no aggregate credits it. The guest finds this out by itself."""
 
@@ -54,7 +54,7 @@ BLAMELESS = frozenset({Rejection.NEW_KEY_LIMIT, Rejection.ROLLED_BACK, Rejection
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
-    """Offers the sender's own update to an aggregator. The guest repeats it until the aggregator has downloaded the delta.
+    """Offers the sender's own update to an aggregator. The guest repeats it until the delta is downloaded.
 
     Without a `record`, the guest only *checks in*: it asks for a slot in a cohort, and for the outcomes of its updates.
     `start_time_s` is the Unix time at which the guest's node has started. It tells two copies of one folder apart.
@@ -65,7 +65,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
-    """What has become of the guest's update with this sequence number. Without a `rejection`, an aggregate has used it."""
+    """What has become of the guest's update with this sequence number. Without a `rejection`, it was used."""
 
     seq: Counter
     rejection: Rejection | None
@@ -86,7 +86,7 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True):
         max_bytes: How large that update may be, if it is to arrive in time.
         outcomes: What has become of this guest's recent updates, oldest first.
         follows_older_process: Whether this key's previous submission had an earlier `start_time_s`.
-        aggregate_seq: The sequence number of this aggregator's newest aggregate, from which a guest sees how many it
+        aggregate_seq: The sequence number of the sender's newest aggregate, from which a guest sees how many it
             lacks.
         other_aggregators: Where else to ask if this aggregator is full. A newcomer's ticket may be older than they are.
     """

@@ -41,8 +41,8 @@ REASONS = {
         "Keep the node running. Its updates still earn reputation, and they all count once it is established.",
     ),
     "scaled down": Reason(
-        "the aggregator scaled it to less than a quarter. It is far larger than those of other guests, resembles them, or "
-        "scores lower",
+        "the aggregator scaled it to less than a quarter. It is far larger than those of other guests, resembles "
+        "them, or scores lower",
         "A card that is many times faster than the others is better used as a member, so ask the run's admin for an "
         "invite. Otherwise, train on the run's own dataset, and run `spikemesh doctor`.",
     ),
@@ -51,12 +51,12 @@ REASONS = {
         "This node counts as new again. Train on the run's own dataset and settings, and run `spikemesh doctor`.",
     ),
     "withheld": Reason(
-        "the aggregator withheld the whole aggregate. Usually the admin has just banned another node or removed updates. "
-        "More rarely, the aggregate failed the aggregator's checks",
+        "the aggregator published nothing in that round. Usually the admin has just banned another node or removed "
+        "updates. More rarely, the combined step failed the aggregator's checks",
         "If this continues, tell the run's admin. The aggregator's log has the cause.",
     ),
     "lost": Reason(
-        "an aggregator has taken it, but no aggregate with it has arrived",
+        "an aggregator has taken it, but it has not appeared in the model",
         "The aggregator may have stopped. If this continues, check your network, and tell the run's admin.",
     ),
 }
@@ -65,8 +65,8 @@ REASONS = {
 OBSTACLES = {
     "unreachable": Reason(
         "no aggregator answers",
-        "Check your network, and ask the run's admin whether an aggregator is running, and what its status says. A bucket "
-        "does not carry a guest's updates.",
+        "Check your network, and ask the run's admin whether an aggregator is running, and what its status says. "
+        "A bucket does not carry a guest's updates.",
     ),
     "full": Reason(
         "no aggregator has a slot for another guest", "Keep the node running. It applies again in each round."

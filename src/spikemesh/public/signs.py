@@ -1,4 +1,4 @@
-"""Encode and decode *sign deltas*, the updates that guests send to an aggregator.
+"""Encode and decode the sign deltas that guests send to an aggregator.
 
 A sign delta has the sign of every change, and one scale for each group of 128 coordinates. The scale is the mean
 magnitude of the group, which minimizes the squared error (Karimireddy et al. 2019). That makes 1.06 bits per parameter.

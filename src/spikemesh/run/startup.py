@@ -141,7 +141,7 @@ async def open_node(
         async with _listen(folder, config, contact, identity, relays, rate_limiter) as transport:
             expected_run_id = folder.read_run_id() if contact is None else contact.run_id
             buckets = [open_bucket(url, expected_run_id, rate_limiter, folder.path) for url in config.bucket]
-            if origin is not None and not folder.has_genesis:  # The node may be stopped before a sealer responds.
+            if origin is not None and not folder.has_genesis:  # The node may be stopped before anybody responds.
                 save_choices()
             waiter = Waiter(origin, clock, events, deadline_s)
             genesis = await waiter.retry(partial(load_or_fetch_genesis, folder, transport, buckets, contact, accept))

@@ -1,4 +1,4 @@
-"""What a node of a public run does while no sealer responds: it keeps trying, and looks for a new ticket.
+"""What a node of a public run does while no aggregator responds: it keeps trying, and looks for a new ticket.
 
 A new ticket may name other relays, which an open transport cannot adopt. `TicketChanged` therefore makes
 `join.run_node` open the node again, as if its user had passed that ticket.
@@ -45,7 +45,7 @@ class TimeLimit(Exception):
 
 
 class Waiter:
-    """Waits for the sealers of the public run that the node has joined through `origin`.
+    """Waits for the aggregators of the public run that the node has joined through `origin`.
 
     Args:
         origin: None if the node has not joined a public run. It then neither retries nor reads a page.
@@ -91,10 +91,10 @@ class Waiter:
             await self._read_page()
 
     async def watch_page(self, node: Node) -> None:
-        """Read the page whenever a running node reaches no sealer, until that raises `TicketChanged`."""
+        """Read the page whenever a running node reaches no aggregator, until that raises `TicketChanged`."""
         while self._origin is not None and self._origin.ticket_url:
             await self._clock.sleep(MAX_RETRY_S)
-            # A sealer counts itself, because the page's host must not be able to move it to another relay.
+            # An aggregator counts itself, because the page's host must not be able to move it to another relay.
             reachable = {node.id, *(peer.address.id for peer in node.peers.reachable())}
             if reachable.isdisjoint(node.ledger.roster.sealers):
                 await self._read_page()

@@ -1,10 +1,9 @@
 """The `Node` class, which keeps one machine's copy of a run in sync with other nodes.
 
-A node only replicates updates, and its caller computes them. The *ledger* (the node's copy of the run), the
-transport, the clock and the random generator are passed in, so the same code runs in the simulator. A node consists of
-these parts:
+A node only replicates updates, and its caller computes them. The ledger, the transport, the clock and the random
+generator are passed in, so the same code runs in the simulator. A node consists of these parts:
 
-- Sync backends exchange data with *buckets* (shared storage) and, by gossip, with random peers.
+- Sync backends exchange data with buckets and, by gossip, with random peers.
 - `Admission` validates incoming records and writes them to the ledger.
 - `CatchUp` adopts newer manifests.
 - `Repair` replaces damaged files.
@@ -14,7 +13,7 @@ these parts:
 - An `Extension` adds whatever else the run needs, such as the guests and the aggregators of a public run.
 
 Besides connecting them, this module handles the start (`bootstrap`) and the end of training (`finish_training`). Both
-*greet* peers: two nodes swap their addresses, whether they still train, and their *proofs* (keys signed with invites).
+*greet* peers: two nodes swap their addresses, whether they still train, and their proofs of membership.
 """
 
 from __future__ import annotations

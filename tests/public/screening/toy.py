@@ -92,7 +92,7 @@ class ToyRun:
         self.aggregator = self.make_aggregator()
 
     def make_aggregator(self, **functions: Any) -> Screening:
-        """Start an aggregator that has seen all aggregates as another's. `functions` replace fields of its `ScreeningModel`."""
+        """Start a screening that takes all aggregates for another node's. `functions` replace those of its model."""
         fields: dict[str, Any] = {
             "compute_gradient": self.compute_gradient,
             "compare_losses": self.compare_losses,

@@ -3,10 +3,10 @@
 A worker trains locally for one round and then publishes the largest changes in its weights. Unlike in DiLoCo, there is
 no synchronous all-reduce. `spikemesh.diloco.outer.step` has the equations.
 
-The *live weights* are those that the worker trains, and the *merged weights* are the initial weights plus all published
-updates. Their difference is the *local update*. Updates from other workers are added to both, so they never overwrite
-local progress. The `Learner` calls `rebase` for that, and `compute_update` and `check_loss` at the end of a round.
-These two are also the *self-check*, which withholds an update that is not finite, far too large or clearly harmful.
+The *live weights* are those that the worker trains. Their difference from the merged weights is the *local update*.
+Updates from other workers are added to both, so they never overwrite local progress. The `Learner` calls `rebase` for
+that, and `compute_update` and `check_loss` at the end of a round. These two are also the *self-check*, which withholds
+an update that is not finite, far too large or clearly harmful.
 
 Every operation works on one *tile* (a contiguous slice) of the parameters at a time, and the merged weights of a node
 are kept in a temporary file. The optimizer's own memory then does not grow with the model.

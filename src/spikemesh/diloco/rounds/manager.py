@@ -201,10 +201,11 @@ class RoundManager:
         reason = find_role_pause(self._node.role, self._folder, is_public=self._ledger.genesis.is_public)
         reason = reason or self._ledger.hold
         if reason is None and self._ledger.is_full:
+            title = self._ledger.genesis.sealer_title
             return Notice.warning(
                 Code.PAUSED_BUDGET_FULL,
-                "training is paused because this node's disk budget is full of updates that no sealer has sealed yet",
-                hint="Wait until a sealer is back, or raise the budget (--set keep-gb=N).",
+                "training is paused because this node's disk budget is full of updates that are not sealed yet",
+                hint=f"Wait until {title.with_article} is back, or raise the budget (--set keep-gb=N).",
             )
         return reason
 

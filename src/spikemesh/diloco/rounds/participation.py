@@ -1,8 +1,8 @@
 """Estimate a run's number of active workers, from the updates that count.
 
 A worker does this at the end of each round, because an update's weight falls with the number of workers. Anybody
-can create keys, and could thus shrink everyone's updates. A key therefore counts only if it is a member, or if a sealer
-has used its update in an aggregate. See docs/design/weighting.md.
+can create keys, and could thus shrink everyone's updates. A key therefore counts only if it is a member, or if an
+aggregate lists it. See docs/design/weighting.md.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from spikemesh.swarm.node import Node
 MIN_COUNTED_NEW_GUESTS = 16
 """Guests who are not established count as at most this many workers, or as many as all other workers if that is more.
 
-A sealer limits their part of its aggregates only while established guests are active. Without any, a flood of new keys
+An aggregator limits their weight only while established guests are active. Without any, a flood of new keys
 whose noise passes screening by chance could shrink the members' updates to nothing.
 """
 

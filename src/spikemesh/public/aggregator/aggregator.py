@@ -85,7 +85,7 @@ class Aggregator:
 
     async def run(self) -> None:
         """Collect and close cohorts until canceled. Call `close_cohort` afterward, to publish the last one."""
-        # A node that was offline must first learn of the bans, and of the aggregates that other aggregators have
+        # A node that was offline must first learn of the bans, and of what other aggregators have
         # published.
         await self._context.has_started.wait()
         self._is_running = True
@@ -142,7 +142,7 @@ class Aggregator:
         return screening
 
     def _restore_slots(self, newest_first: Sequence[Update]) -> None:
-        """After a start, keep slots for the guests of this aggregator's last aggregates, before anybody else can ask."""
+        """After a start, keep slots for the guests of this node's last aggregates, before anybody else can ask."""
         aggregates = [
             update.aggregate
             for update in newest_first

@@ -1,4 +1,4 @@
-"""What has become of the recent updates of an aggregator's guests. Anyone can make up keys, so all tables are bounded."""
+"""What has become of the guests' recent updates. Anyone can make up keys, so all tables are bounded."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ class Moderation(NamedTuple):
     reset: ResetRef
     rollback_id: int
     num_discarded: int
-    """The number of this aggregator's aggregates that were discarded with their branch after a partition."""
+    """The number of this node's aggregates that were discarded with their branch after a partition."""
 
     @classmethod
     def read(cls, records: RecordSet, aggregator: bytes) -> Moderation:

@@ -1,4 +1,4 @@
-"""Collect the guests' updates for an aggregator's next aggregate: give out slots, and check, download and store each update.
+"""Collect the next cohort: give out slots, and check, download and store each update.
 
 Every guest is hostile until its updates have shown otherwise, so the keys, the downloads and the disk space of a cohort
 are all bounded. docs/design/limits.md lists the bounds.

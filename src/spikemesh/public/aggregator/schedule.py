@@ -1,4 +1,4 @@
-"""The timing of a public run's rounds: when an aggregator closes its cohorts, and when each guest hands over its update.
+"""Decide when an aggregator closes its cohorts, and when each guest hands over its update.
 
 Every time is on the aggregator's own clock, and a guest is only told durations. No wall clock matters, and aggregators
 do not coordinate. See docs/design/aggregation.md.

@@ -1,6 +1,6 @@
 """Decide which guests an aggregator takes, so that neither a crowd nor a flood of keys displaces those who work.
 
-A guest needs a *slot* to submit updates. It keeps that from round to round, while it checks in and its updates are
+A guest keeps its slot from round to round, while it checks in and its updates are
 used. Slots that become free are drawn by lot among the guests that wait. Time is counted in closed cohorts, so no
 slot expires while the aggregator sleeps. See docs/design/one-pc.md.
 """

@@ -1,4 +1,4 @@
-"""How many guests an aggregator's connection carries. The aggregator and the planner share this. See docs/design/one-pc.md."""
+"""How many guests an aggregator's connection carries. The planner uses this too. See docs/design/one-pc.md."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction, estimate
 from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
 
 SERVED_COPIES = 3
-"""How often an aggregator must upload an aggregate or a member's update, so that the guests can relay it to each other."""
+"""How many copies of each delta an aggregator must upload, so that the guests can relay it to each other."""
 
 DOWNLOAD_SHARE = 5 / 8
 """The guests deliver their updates within this share of a round, between the longest upload margin and the shortest."""
@@ -21,7 +21,7 @@ UPLOAD_SHARE = 0.9
 """The rest of the upload is for gossip and for newcomers."""
 
 MIN_SLOTS = 4
-"""Even a link that is too slow for its rounds has these slots. Its guests then spend time waiting for the aggregates."""
+"""Even a link that is too slow for its rounds has these slots. Its guests then spend time waiting for downloads."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,14 +14,14 @@ from blake3 import blake3
 from spikemesh.public.protocol import BLAMELESS, Rejection
 
 MAX_UNUSED_IN_A_ROW = 3
-"""A guest leaves an aggregator after this many unused updates. A reputation needs about as many good ones to recover."""
+"""A guest leaves its aggregator after this many unused updates. A reputation needs about as many to recover."""
 
 MIN_PAUSE_ROUNDS = 2
 MAX_PAUSE_ROUNDS = 32
 
 
 def rank_aggregators(aggregators: Iterable[bytes], guest: bytes) -> list[bytes]:
-    """Sort the aggregators by a hash of their key and the guest's, which spreads the guests evenly (rendezvous hashing)."""
+    """Sort the aggregators by a hash of their key and the guest's (rendezvous hashing), to spread the guests."""
     return sorted(aggregators, key=lambda aggregator: blake3(aggregator + guest).digest())
 
 

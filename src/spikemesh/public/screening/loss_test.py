@@ -25,7 +25,7 @@ from spikemesh.utils.coordinates import Vector
 
 MAX_STANDARD_ERRORS = 3.0
 MAX_RISE = 0.002
-"""An aggregate is harmful if it raises the loss by more than this many standard errors, and by more than this fraction."""
+"""An aggregate is harmful if it raises the loss by more than this many standard errors and this fraction."""
 
 SHORTER_STEPS = (1 / 2, 1 / 4, 1 / 16, 1 / 64)
 MAX_SHORTENED_RISE = 0.02
@@ -123,7 +123,7 @@ class LossTest:
         )
 
     def find_culprits(self, shares: Mapping[bytes, Share], trial: Trial) -> set[bytes]:
-        """Return the keys that make the aggregate of `trial` harmful. There are none if all updates are about as harmful."""
+        """Return the keys that make `trial` harmful. There are none if all updates are about as harmful."""
         innocent_rise = MAX_INNOCENT_SHARE * trial.rise.mean
         mean_size = _compute_mean_size(shares)
         others = shares

@@ -1,4 +1,4 @@
-"""What aggregation needs to know about a run's model. The model supplies it as functions, so `swarm` needs no torch.
+"""What screening needs to know about a run's model. The model supplies it as functions, so `public` needs no torch.
 
 Shape letters: A is the number of trainable parameters, and S the number of sequences or batches in a sample.
 """

@@ -66,9 +66,9 @@ def count_effective_workers(sizes: Collection[float]) -> float:
 
 
 class RecentUpdates:
-    """The latest update of each member and the latest aggregate of each aggregator, if it arrived in the last two rounds.
+    """The latest update or aggregate of each member, if it arrived in the last two rounds.
 
-    One round would not do, because another aggregator's aggregate may arrive just before one cohort and just after the
+    One round would not do, because another node's aggregate may arrive just before one cohort and just after the
     next.
     """
 

@@ -1,6 +1,6 @@
-"""Judge each key by a moving average of its scores, its *reputation*, in comparison with its peers.
+"""Judge each key by its reputation, in comparison with its peers.
 
-Keys are free, so every key starts as *new*, and becomes *established* through good scores. See
+Keys are free, so every key starts as new, and becomes established through good scores. See
 docs/design/aggregation.md.
 """
 
@@ -38,7 +38,7 @@ MAX_PROMOTION_BURST = 64
 """A good score does not prove a round of work, so an aggregator establishes keys only at this rate."""
 
 MAX_KEYS = 8192
-"""An aggregator knows this many established keys, and as many new ones. It forgets those that were silent the longest."""
+"""An aggregator knows this many established keys, and as many new ones. It forgets the longest silent first."""
 
 
 @dataclass
@@ -78,7 +78,7 @@ class Reputations:
         return [guest for guest in map(self.get, keys) if guest.is_established]
 
     def adopt(self, entries: Sequence[AggregateEntry]) -> None:
-        """Take over what an aggregate says about its guests, unless this aggregator has judged a later update of theirs."""
+        """Adopt what an aggregate says about its guests, unless this node has judged a later update of theirs."""
         for entry in entries:
             if entry.seq > self.get(entry.key).seq:
                 self._store(replace(entry, reputation=max(-MAX_SCORE, min(entry.reputation, MAX_SCORE))))

@@ -107,7 +107,7 @@ class Screening:
         Call this for each new update, oldest first. After a start, call it for the newest ones of the history.
 
         Args:
-            is_own: Whether the update is an aggregate of this aggregator.
+            is_own: Whether the update is one of this node's own aggregates.
         """
         self._recent.add(update, is_own=is_own)
         if update.aggregate is not None:
@@ -259,8 +259,6 @@ class Screening:
         own_sizes = {key: share.size for key, share in shares.items()}
         sizes = self._recent.get_sizes_elsewhere(member_size=typical.size) | own_sizes
         num_workers = count_effective_workers(sizes.values())
-        if (
-            not self._recent.has_own_aggregate
-        ):  # The other aggregators may be about to publish their first aggregates too.
+        if not self._recent.has_own_aggregate:  # The other aggregators may be about to publish for the first time too.
             return max(num_workers, num_aggregators * count_effective_workers(own_sizes.values()))
         return num_workers

@@ -1,8 +1,7 @@
 """Collect the statistics of a running node, including totals that carry over from earlier starts.
 
 `NodeSession` calls this twice a second for `status.json`, so it must not read the whole history. Totals come from the
-manifest's *tallies*, which sum up each worker's sealed updates, plus the tail. The *roster* is all of the admin's
-decisions. `NodeStatistics` documents the individual fields.
+manifest's tallies and from the tail. `NodeStatistics` documents the individual fields.
 """
 
 from __future__ import annotations

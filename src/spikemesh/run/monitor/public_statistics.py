@@ -9,7 +9,7 @@ from spikemesh.utils.units import format_count
 
 MIN_USED_SHARE = 0.8
 MIN_RECENT_UNUSED = 6
-"""An aggregator warns if it has used less than this share of its recent updates, and at least this many were not used."""
+"""An aggregator warns if it has used less than this share of the recent updates, and this many were not used."""
 
 
 class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,7 +47,7 @@ class ScreenedGuest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AggregatorStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """How this aggregator aggregates its guests' updates."""
+    """How this aggregator serves its guests."""
 
     num_guests: int = 0
     """The number of guests whose reputation this aggregator knows, including those of other aggregators."""
@@ -62,7 +62,7 @@ class AggregatorStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_queued: int = 0
     """The number of updates that are being downloaded, or wait for the next aggregate."""
     num_aggregates: int = 0
-    """The number of this aggregator's aggregates in the model."""
+    """The number of aggregates in the model that this node has signed."""
     round_s: float = 0.0
     """The length of this aggregator's rounds."""
     round_left_s: float = 0.0

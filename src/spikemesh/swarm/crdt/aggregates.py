@@ -16,7 +16,7 @@ MIN_AGGREGATE_FRACTION = 0.15
 """The aggregators share that fraction of the parameters, but each aggregate changes at least this one."""
 
 DOWNLOAD_BYTES_PER_DAY = 24e9
-"""By default, the aggregates of all aggregators together have this size, which each node downloads for the guests' work."""
+"""By default, all aggregates of a day together have this size. Each node downloads them."""
 
 MIN_ROUND_S = 2.0
 """In a shorter round, the fixed costs of publishing an update would leave little time for training."""

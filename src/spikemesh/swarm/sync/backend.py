@@ -6,7 +6,7 @@ backend through `SyncBackend`, and the backend calls the node through `NodeConte
 
 A backend sends the signed bytes (`.wire`) of three things in `context.ledger.records`: the decisions
 (`.roster.signed`), the manifest (`.manifest.signed`) and the records of the tail (`.tail`). These refer by hash to
-*blobs*, such as deltas, which the backend reads with `context.ledger.sums.read_blob` and must also make available.
+blobs, such as deltas, which the backend reads with `context.ledger.sums.read_blob` and must also make available.
 
 A backend limits the size of what it reads, but validates nothing. It passes the received bytes on in this order,
 because each kind is judged by the ones before it:
