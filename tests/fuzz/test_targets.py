@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 import pytest
 
 from spikemesh.errors import InvalidData
+from spikemesh.public import protocol, signs
 from spikemesh.swarm import codec, crdt
 from spikemesh.swarm.codec import canonical, decisions, manifests, pages, records
 from testbed.fuzz.mutators import MALFORMED
@@ -18,7 +19,7 @@ from testbed.fuzz.targets import CRASHES, TARGETS
 
 DECODERS = [
     ("delta", codec, "read_delta"),
-    ("signs", codec, "read_signs"),
+    ("signs", signs, "read_signs"),
     ("record", codec, "decode_stored_record"),
     ("decision", decisions, "_decode_body"),
     ("roster", decisions, "split_roster"),
@@ -26,6 +27,8 @@ DECODERS = [
     ("page", pages, "decode_page"),
     ("message", codec, "decode_message"),
     ("message", crdt, "respond"),
+    ("guest_message", protocol, "decode_submission"),
+    ("guest_message", protocol, "decode_receipt"),
     ("ticket", codec, "decode_ticket"),
     ("genesis", codec, "decode_genesis"),
     ("safetensors", codec, "view_weights"),

@@ -389,11 +389,11 @@ async def test_copied_key_is_detected_and_both_copies_count(mesh: Mesh, tmp_path
 async def test_worker_forgets_its_old_updates_without_taking_them_for_a_copy(
     mesh: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("spikemesh.diloco.rounds.manager.COPY_CHECK_UPDATES", 3)
+    monkeypatch.setattr("spikemesh.diloco.policy.COPY_CHECK_UPDATES", 3)
     await mesh.join(1)
     worker, _ = mesh.make_worker(1, tmp_path, 8)
     await worker.run()
-    assert len(worker.rounds._published) == 3
+    assert len(worker.rounds.policy._published) == 3
 
 
 @each_backend

@@ -14,6 +14,7 @@ from spikemesh.run.admin.steering import find_rollback_target
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.monitor.divergence import find_divergence
+from spikemesh.run.monitor.public_statistics import AggregatorStatistics
 from spikemesh.run.monitor.statistics import SettingsChange, ValidationPoint
 from spikemesh.swarm.crdt import Settings
 from spikemesh.swarm.crdt.moderation import Steer, decide
@@ -83,7 +84,7 @@ def test_advice_if_screening_has_prevented_the_spike(reason: str, is_advised: bo
         validation_curve=[],
         changes=[SettingsChange(number=1, num_tokens=250, text="", old_learning_rate=0.02)],
         learning_rate=2.0,
-        aggregator=SimpleNamespace(num_recent=20, num_recent_used=2, main_reason=reason),
+        aggregator=AggregatorStatistics(num_recent=20, num_recent_used=2, main_reason=reason),
         num_tokens=300,
         num_banned_tokens=0,
     )

@@ -171,7 +171,7 @@ def test_read_only_folder_is_refused_at_once(run: Run, monkeypatch: pytest.Monke
 
 
 def test_model_that_exceeds_the_disk_is_refused_at_once(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("spikemesh.run.costs.capacity._get_usable_bytes", lambda _: 1000)
+    monkeypatch.setattr("spikemesh.run.costs.capacity.get_usable_bytes", lambda _: 1000)
     assert "the initial weights need" in run("init", "new")[2]
     with pytest.raises(SpikemeshError, match="the initial weights need"):
         spikemesh.create("new")

@@ -127,6 +127,7 @@ class Worker:
         self._next_measurement_tokens = 0
         self._throughput = ThroughputMeter()
         self.loss_monitor = LossMonitor(node, folder, loss_unit)
+        self._get_pause_reason = get_pause_reason
         self._check_loss = check_loss
         self._check_metrics = check_metrics
         self._restart_hint = restart_hint
@@ -175,7 +176,8 @@ class Worker:
             await self._node.clock.sleep(MIN_CHECK_PERIOD_S)
 
     async def _check_loss_if_due(self) -> None:
-        if self._check_loss is not None and self.loss_monitor.is_check_due and self.rounds.state is State.FINISHED:
+        may_measure = self.rounds.state is State.FINISHED and self._get_pause_reason() is None
+        if self._check_loss is not None and self.loss_monitor.is_check_due and may_measure:
             await self._check_loss(self.loss_monitor)
 
     @property
