@@ -28,7 +28,7 @@ from blake3 import blake3
 
 from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.rounds.held_out_loss import Evaluate
-from spikemesh.diloco.rounds.manager import State
+from spikemesh.diloco.rounds.manager import LoopState
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm import worker as training_side
 from spikemesh.lm.dataset import STANDARD_LIBRARY, RunDataset, encode_run_dataset
@@ -74,7 +74,7 @@ class Gate:
         if this_round == self._last_round:  # Training continues after a pause.
             return
         self._last_round = this_round
-        while self._is_held() and self._rounds.state is not State.STOPPING:
+        while self._is_held() and self._rounds.state is not LoopState.STOPPING:
             self._waiting.touch()
             time.sleep(POLL_S)
         self._waiting.unlink(missing_ok=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from spikemesh.errors import InvalidData
+from spikemesh.public.guest.state import Obstacle
 from spikemesh.public.protocol import (
     MAX_OTHER_AGGREGATORS,
     MAX_OUTCOMES,
@@ -22,6 +24,7 @@ from spikemesh.public.protocol import (
     decode_receipt,
     decode_submission,
 )
+from spikemesh.public.reasons import OBSTACLES, REASONS
 from spikemesh.swarm.codec import MAX_RECORD_BYTES, ExtensionRequest, PeerInfo, decode_message, encode_message
 from spikemesh.swarm.codec.canonical import encode
 from tests.swarm.codec.examples import PEER
@@ -78,3 +81,14 @@ def test_damaged_message_raises_only_invalid_data(
     position = data.draw(st.integers(0, len(wire) - 1))
     with contextlib.suppress(InvalidData):
         decode(wire[:position] + data.draw(st.binary(max_size=4)) + wire[position + 1 :])
+
+
+def test_each_rejection_and_obstacle_has_words() -> None:
+    assert REASONS.keys() == set(Rejection)
+    assert OBSTACLES.keys() == set(Obstacle)
+
+
+def test_wire_format_lists_each_rejection() -> None:
+    specification = (Path(__file__).parents[2] / "docs" / "design" / "wire-format.md").read_text()
+    for rejection in Rejection:
+        assert f"`{rejection}`" in specification

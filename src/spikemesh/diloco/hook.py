@@ -22,7 +22,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from spikemesh.diloco.rounds.manager import State
+from spikemesh.diloco.rounds.manager import LoopState
 from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.errors import UpdateWithheld
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from spikemesh.diloco.rounds.worker import Worker
 
 
-class Outcome(Enum):
+class JobResult(Enum):
     """What the loop does after a job."""
 
     CONTINUE = auto()
@@ -41,15 +41,15 @@ class Outcome(Enum):
     SAVE_AND_STOP = auto()
 
 
-Job = Coroutine[Any, Any, Outcome]
+Job = Coroutine[Any, Any, JobResult]
 """Work of the hook that can take long."""
 
-StartJob = Callable[[Job], "Future[Outcome] | asyncio.Future[Outcome]"]
+StartJob = Callable[[Job], "Future[JobResult] | asyncio.Future[JobResult]"]
 
 
-def run_now(job: Job) -> Future[Outcome]:
+def run_now(job: Job) -> Future[JobResult]:
     """Run a job to its end in the calling thread."""
-    result: Future[Outcome] = Future()
+    result: Future[JobResult] = Future()
     result.set_result(asyncio.run(job))
     return result
 
@@ -126,7 +126,7 @@ class StepHook:
         self._has_started = False
         self._estimate = ProgressEstimate(self._rounds.round_tokens or 1)  # A run without a budget never reads it.
         self._tokens_after_round = 0  # The run's tokens, once the round that is being published counts.
-        self.job: Future[Outcome] | asyncio.Future[Outcome] | None = None
+        self.job: Future[JobResult] | asyncio.Future[JobResult] | None = None
         self.is_publishing = False
         self.is_done = False
 
@@ -197,11 +197,11 @@ class StepHook:
         requests.answer()
         while self.job is not None:
             state = self._rounds.state
-            may_step = self._has_started and state is State.TRAINING and self._has_budget_left
+            may_step = self._has_started and state is LoopState.TRAINING and self._has_budget_left
             if may_step and not self.is_too_far_ahead:
                 break
             assert isinstance(self.job, Future)
-            if state in (State.BLOCKED, State.PAUSED):
+            if state in (LoopState.BLOCKED, LoopState.PAUSED):
                 self._on_pause()
             requests.wait(self.job)
             requests.answer()
@@ -239,7 +239,7 @@ class StepHook:
             num_steps_left = self._count_steps_left()
             if num_steps_left == 0 and rounds.may_publish():
                 self._end_round()
-            elif rounds.state is not State.TRAINING:
+            elif rounds.state is not LoopState.TRAINING:
                 self.job = self._start_job(self._start_round())
             elif rounds.is_rebase_due and self._rebase_timer.may_start(num_steps_left):
                 self._rebase_timer.start()
@@ -263,52 +263,52 @@ class StepHook:
         self._tokens_after_round = rounds.newest_records.num_tokens + ended.num_tokens
         self.job = self._start_job(self._publish(ended))
 
-    def _finish_job(self, outcome: Outcome) -> None:
+    def _finish_job(self, outcome: JobResult) -> None:
         # After any other outcome, the outer optimizer may lack the last update, which the model must keep.
-        if outcome is Outcome.CONTINUE:
+        if outcome is JobResult.CONTINUE:
             self._learner.update_model()
             self._rounds.policy.note_weights(self._rounds.records)
             self.is_publishing = False
-        elif outcome is Outcome.SAVE_AND_STOP and self._learner.saves_state:
+        elif outcome is JobResult.SAVE_AND_STOP and self._learner.saves_state:
             self._rounds.save_progress(self._learner.state())
         self._rebase_timer.stop()
         self._has_started = True
-        self.is_done = outcome is not Outcome.CONTINUE
+        self.is_done = outcome is not JobResult.CONTINUE
         self.job = None
 
     # --- Jobs
 
-    async def _start_round(self) -> Outcome:
+    async def _start_round(self) -> JobResult:
         """Wait until training may start a round or continue it, and take the merged weights."""
         rounds = self._rounds
         wait_start_s = time.perf_counter()
         await self._worker.call(rounds.wait_until_ready())
         self._waited_s = time.perf_counter() - wait_start_s
         state = rounds.state
-        if state is State.STOPPING:
-            return Outcome.SAVE_AND_STOP
-        if state is not State.FINISHED:
+        if state is LoopState.STOPPING:
+            return JobResult.SAVE_AND_STOP
+        if state is not LoopState.FINISHED:
             self._take_merged_weights()
             state = rounds.state
-        if state is State.FINISHED:  # The budget may be spent even after a rollback.
+        if state is LoopState.FINISHED:  # The budget may be spent even after a rollback.
             # The admin may raise the budget after this node has stopped, and the unfinished round then continues.
-            return Outcome.SAVE_AND_STOP if self._learner.round_steps else Outcome.STOP
+            return JobResult.SAVE_AND_STOP if self._learner.round_steps else JobResult.STOP
         if not self.is_publishing:  # After a start or a pause, no round has just counted the workers.
             self._estimate.num_workers = rounds.participation.count_workers()
         self._worker.start_round(self._learner.evaluate, self._learner.outer.merged)
-        return Outcome.CONTINUE
+        return JobResult.CONTINUE
 
-    async def _wait_for_policy(self, wait: Wait) -> Outcome:
+    async def _wait_for_policy(self, wait: Wait) -> JobResult:
         await self._worker.call(self._rounds.wait_for_policy(self._find_wait))
         if wait.discards_changes:
             self._take_merged_weights(discard_changes=True)
-        return Outcome.CONTINUE
+        return JobResult.CONTINUE
 
-    async def _rebase(self) -> Outcome:
+    async def _rebase(self) -> JobResult:
         self._take_merged_weights()
-        return Outcome.CONTINUE
+        return JobResult.CONTINUE
 
-    async def _publish(self, ended: EndedRound) -> Outcome:
+    async def _publish(self, ended: EndedRound) -> JobResult:
         """Compute a round's update and publish it, even if the node begins to stop. Then start the next round."""
         learner = self._learner
         rounds = self._rounds
@@ -328,9 +328,9 @@ class StepHook:
             del result
 
         deleting = self._worker.call(rounds.delete_old_states())
-        if rounds.state is State.STOPPING and learner.round_steps == 0:  # There is nothing new to save.
+        if rounds.state is LoopState.STOPPING and learner.round_steps == 0:  # There is nothing new to save.
             await deleting
-            return Outcome.STOP
+            return JobResult.STOP
         # Deleting a large file can take a second, so the rebase does not wait for it.
         _, outcome = await asyncio.gather(deleting, self._start_round())
         learner.round_length.record_publishing(time.perf_counter() - start_s - self._waited_s)

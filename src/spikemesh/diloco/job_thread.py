@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import Executor, Future
 
-from spikemesh.diloco.hook import Job, Outcome
+from spikemesh.diloco.hook import Job, JobResult
 from spikemesh.errors import DataError
 
 
@@ -28,24 +28,24 @@ class JobThread:
         self._thread = thread
         self.error: BaseException | None = None
 
-    def start(self, job: Job) -> Future[Outcome]:
+    def start(self, job: Job) -> Future[JobResult]:
         try:
             return self._thread.submit(self._run, job)
         except RuntimeError:  # The node has just stopped.
             job.close()
-            refused: Future[Outcome] = Future()
-            refused.set_result(Outcome.STOP)
+            refused: Future[JobResult] = Future()
+            refused.set_result(JobResult.STOP)
             return refused
         except KeyboardInterrupt:  # The job may be running, and the hook would not know it.
             self.fail(DataError("the training loop was interrupted while it started to publish or rebase"))
             raise
 
-    def _run(self, job: Job) -> Outcome:
+    def _run(self, job: Job) -> JobResult:
         try:
             return asyncio.run(job)
         except BaseException as error:  # noqa: BLE001 - `close` raises it
             self.fail(error)
-            return Outcome.STOP
+            return JobResult.STOP
 
     def fail(self, error: BaseException) -> None:
         """Make `close` raise `error`, unless there was an earlier one."""

@@ -41,7 +41,7 @@ class Wait(NamedTuple):
 
 
 class RoundPolicy(Protocol):
-    """Decides about a worker's rounds. A subclass inherits the methods that it has no use for.
+    """Decides about a worker's rounds. The methods with a body are optional.
 
     `publish` and `set_training` are called in the node's event loop, `compress` in a job, and the methods that begin
     with `note` in the loop's thread. Any of these threads may ask the questions, which must change nothing.

@@ -1,7 +1,7 @@
 """Connect a language model to `spikemesh.public`. Only a node of a public run imports this module.
 
-Every such node gets a `ScreeningModel`, because the admin can make it an aggregator at any time. That imports torch and
-opens its text only on first use, so it costs other nodes nothing.
+The admin can make any running node an aggregator, so each gets a `ScreeningModel` if it can build the model. That
+imports torch and opens its text only on first use, so it costs other nodes nothing.
 
 Shape letters: S is the number of sequences in a sample, and L is their length.
 """
@@ -103,8 +103,7 @@ def make_screening_model(
     """Return the `ScreeningModel` of a node with the options `config`.
 
     Args:
-        is_aggregator: Whether to check now that screening can work, and not only when the first guest submits an
-            update.
+        is_aggregator: Whether to check now that screening can work, instead of when the first update arrives.
         settings: The run's settings at the node's start.
 
     Raises:
@@ -136,7 +135,8 @@ def make_screening_model(
 
     if is_aggregator:
         _make_screener(preset, draw_sequences, config)
-        # Neither an outage nor a decision may end the node, which tries again for each cohort.
+        # The node must still start if the dataset's server is down, or if the admin has named a broken dataset. It
+        # tries again for each cohort.
         tolerated: tuple[type[Exception], ...] = (DataUnavailable,)
         if settings.dataset is not None:
             tolerated = DATASET_ERRORS

@@ -1,6 +1,7 @@
 """Plug the two sides of a public run into a node.
 
-Every node has both, because the admin can change its role at any time. Each side does nothing in the other roles.
+A node that can build the model has both, because the admin can change its role at any time. Each side does nothing in
+the other roles.
 """
 
 from __future__ import annotations

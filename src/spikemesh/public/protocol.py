@@ -24,7 +24,11 @@ MAX_OUTCOMES = 16
 
 
 class Rejection(StrEnum):
-    """Why an aggregator has not used an update. The guest puts this into words, so it shows no other node's text."""
+    """Why an aggregator has not used an update. The guest puts this into words, so it shows no other node's text.
+
+    A new member counts as the guest's fault, unless the three sets below say otherwise. It needs words in `reasons.py`,
+    and a higher `PROTOCOL_VERSION`, because an older guest cannot decode a receipt that has it.
+    """
 
     BANNED = "banned"
     ROLLED_BACK = "rolled back"
@@ -51,6 +55,12 @@ class Rejection(StrEnum):
 
 BLAMELESS = frozenset({Rejection.NEW_KEY_LIMIT, Rejection.ROLLED_BACK, Rejection.FINISHED})
 """The rejections against which neither another aggregator nor a pause would help."""
+
+UNWANTED = frozenset({Rejection.BANNED, Rejection.ROLLED_BACK, Rejection.FINISHED})
+"""The rejections of work that the run does not want. They do not lower the share of work that is used."""
+
+FAULTS = frozenset(Rejection) - BLAMELESS - {Rejection.SCALED_DOWN, Rejection.WITHHELD, Rejection.LOST}
+"""The rejections that say something about the guest. `status` lists such guests, and they risk their slots."""
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,14 +90,13 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         state: "ready" if a guest that checks in has a slot. "downloading" while the guest must keep the delta, and
             "queued" once the aggregator has it. "judged" if `outcomes` says whether the offered update was used or
-            rejected. "later" if the guest must offer it again after this cohort, and "full" if the cohort has no slot
-            for this guest, which may then try another aggregator.
+            rejected. "later" if the guest must offer it again after this cohort, and "full" if there is no slot for
+            this guest, which may then try another aggregator.
         due_s: When the guest should hand over its next update, in seconds from now.
         max_bytes: How large that update may be, if it is to arrive in time.
         outcomes: What has become of this guest's recent updates, oldest first.
         follows_older_process: Whether this key's previous submission had an earlier `start_time_s`.
-        aggregate_seq: The sequence number of the sender's newest aggregate, from which a guest sees how many it
-            lacks.
+        aggregate_seq: The sequence number of the sender's newest aggregate. It shows how many the guest lacks.
         other_aggregators: Where else to ask if this aggregator is full. A newcomer's ticket may be older than they are.
     """
 

@@ -23,7 +23,7 @@ from spikemesh.diloco.hook import StepHook
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.rounds import manager as rounds
-from spikemesh.diloco.rounds.manager import State
+from spikemesh.diloco.rounds.manager import LoopState
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import UpdateWithheld
 from spikemesh.lm.data.documents import Bytes
@@ -133,7 +133,8 @@ class Session:
         def wait_and_call(*args: Any, **options: Any) -> Any:
             if self.trainer.learner.mirror is not None:
                 hang.wait_until(
-                    lambda: until() or self.worker.rounds.state is not State.TRAINING, lambda: self.trainer.learner.step
+                    lambda: until() or self.worker.rounds.state is not LoopState.TRAINING,
+                    lambda: self.trainer.learner.step,
                 )
             return method(*args, **options)
 

@@ -5,10 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from spikemesh.public.aggregator.guest_log import MAX_LOGGED_KEYS, MAX_SCREENED_KEYS, RECENT_ROUNDS, GuestLog
-from spikemesh.public.guest.state import Obstacle
 from spikemesh.public.limits import MAX_NEW_KEYS
 from spikemesh.public.protocol import Rejection
-from spikemesh.public.reasons import OBSTACLES, REASONS
 from testbed.simulator.fixtures import make_update
 
 KEYS = [number.to_bytes(32) for number in range(600)]
@@ -39,8 +37,3 @@ def test_share_of_used_work_is_recent_and_neither_a_flood_nor_a_demotion_hides_i
     for _ in range(RECENT_ROUNDS):
         log.end_round()
     assert not log.recent
-
-
-def test_each_rejection_has_words() -> None:
-    assert REASONS.keys() == set(Rejection)
-    assert OBSTACLES.keys() == set(Obstacle)

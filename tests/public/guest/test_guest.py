@@ -51,7 +51,7 @@ pytestmark = pytest.mark.genesis(make_genesis())
 
 
 def reject_all(founder: Node, rejection: Rejection) -> Any:
-    """Return a context manager in which `aggregator` rejects every update."""
+    """Return a context manager in which the founder's aggregator rejects every update."""
     screening = get_aggregator(founder)._screening
     close = screening.close_cohort
 

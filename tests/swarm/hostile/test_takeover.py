@@ -14,7 +14,7 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
-from spikemesh.diloco.rounds.manager import RoundManager, State
+from spikemesh.diloco.rounds.manager import LoopState, RoundManager
 from spikemesh.diloco.rounds.participation import MIN_COUNTED_NEW_GUESTS
 from spikemesh.swarm.codec.records import MAX_ROUNDS, MAX_TOKENS
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
@@ -217,4 +217,4 @@ async def test_a7_false_claims_do_not_end_the_run(attack: Attack, tmp_path: Path
     claims = {"round": MAX_ROUNDS, "num_tokens": MAX_TOKENS}
     await attack.send([attack.attacker.sign(key, seq, **claims) for key in range(5) for seq in (2, 3)])
     await attack.assert_unharmed()
-    assert start_rounds(await attack.run.start(NEWCOMER), tmp_path).state is not State.FINISHED
+    assert start_rounds(await attack.run.start(NEWCOMER), tmp_path).state is not LoopState.FINISHED

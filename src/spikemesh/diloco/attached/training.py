@@ -15,7 +15,7 @@ from spikemesh.diloco.attached_model import AttachConfig, ModelDescription
 from spikemesh.diloco.job_thread import JobThread
 from spikemesh.diloco.learner import Learner
 from spikemesh.diloco.round_length import RoundLength
-from spikemesh.diloco.rounds.manager import State
+from spikemesh.diloco.rounds.manager import LoopState
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Notice
 from spikemesh.run.costs.capacity import STATE_COPIES, WEIGHT_BYTES
@@ -38,12 +38,12 @@ class Service(NamedTuple):
 
     @property
     def is_open(self) -> bool:
-        return self.jobs.error is None and self.worker.rounds.state is not State.STOPPING
+        return self.jobs.error is None and self.worker.rounds.state is not LoopState.STOPPING
 
     @property
     def is_blocked(self) -> bool:
         """Whether training is finished or paused, instead of waiting for local work."""
-        return self.worker.rounds.state in (State.FINISHED, State.BLOCKED, State.PAUSED)
+        return self.worker.rounds.state in (LoopState.FINISHED, LoopState.BLOCKED, LoopState.PAUSED)
 
 
 class AttachedTraining:

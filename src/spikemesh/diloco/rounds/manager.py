@@ -58,7 +58,7 @@ update would leave no time for training.
 """
 
 
-class State(Enum):
+class LoopState(Enum):
     """What the training loop must do now. If several of these apply, the first one does."""
 
     STOPPING = auto()
@@ -70,7 +70,10 @@ class State(Enum):
     PAUSED = auto()
     """The user has paused training."""
     RESTARTING = auto()
-    """The run was rolled back, or the node's role needs another policy. The loop must start its round again."""
+    """The run was rolled back, or the node's role needs another policy.
+
+    The loop must call `wait_until_ready` and `take_weights`. Only a rollback discards its unfinished round.
+    """
     TRAINING = auto()
 
 
@@ -139,24 +142,24 @@ class RoundManager:
         self.participation = ParticipationMeter(node)
 
     @property
-    def state(self) -> State:
+    def state(self) -> LoopState:
         """What the loop must do now. Any thread may ask."""
         return self._find_state()[0]
 
-    def _find_state(self) -> tuple[State, Notice | None]:
+    def _find_state(self) -> tuple[LoopState, Notice | None]:
         """Return the state, and the reason if training is blocked or paused."""
         if self._is_stopping:
-            return State.STOPPING, None
+            return LoopState.STOPPING, None
         must_restart = self._must_restart()
         if self._is_budget_spent() and not must_restart:
-            return State.FINISHED, None
+            return LoopState.FINISHED, None
         if reason := self._get_run_pause_reason():
-            return State.BLOCKED, reason
+            return LoopState.BLOCKED, reason
         if reason := self._get_user_pause_reason():
-            return State.PAUSED, reason
+            return LoopState.PAUSED, reason
         if must_restart:
-            return State.RESTARTING, None
-        return State.TRAINING, None
+            return LoopState.RESTARTING, None
+        return LoopState.TRAINING, None
 
     def may_publish(self) -> bool:
         """Return whether a complete round may end. Neither the user's pause nor a spent budget prevents that."""
@@ -306,13 +309,13 @@ class RoundManager:
                 self.policy.set_training(False)
                 self.policy = policy
             state, self.pause_reason = self._find_state()
-            policy.set_training(state in (State.TRAINING, State.RESTARTING))
+            policy.set_training(state in (LoopState.TRAINING, LoopState.RESTARTING))
             if self.pause_reason is None:
                 return
             await self._node.clock.sleep(PAUSE_POLL_S)
 
     async def _wait_for_policy(self, find_wait: Callable[[], Wait | None]) -> None:
-        while self.state is State.TRAINING and (wait := find_wait()) is not None:
+        while self.state is LoopState.TRAINING and (wait := find_wait()) is not None:
             self.pause_reason = wait.reason
             await self._node.clock.sleep(min(PAUSE_POLL_S, wait.poll_s))
         self.pause_reason = None

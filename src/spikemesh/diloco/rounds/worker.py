@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.policy import MemberRounds, RoundPolicy
 from spikemesh.diloco.rounds.held_out_loss import MIN_CHECK_PERIOD_S, Evaluate, LossMonitor
-from spikemesh.diloco.rounds.manager import RoundManager, State
+from spikemesh.diloco.rounds.manager import LoopState, RoundManager
 from spikemesh.diloco.rounds.throughput import ThroughputMeter
 from spikemesh.errors import DuplicateKey
 from spikemesh.notices import Code, Notice
@@ -163,7 +163,7 @@ class Worker:
         """
         async with asyncio.TaskGroup() as group:
             checking = group.create_task(self._check_loss_forever())
-            await self._node.admission.wait_for(lambda: self.rounds.state is not State.FINISHED)
+            await self._node.admission.wait_for(lambda: self.rounds.state is not LoopState.FINISHED)
             checking.cancel()
         self._state = "starting"
 
@@ -176,7 +176,7 @@ class Worker:
             await self._node.clock.sleep(MIN_CHECK_PERIOD_S)
 
     async def _check_loss_if_due(self) -> None:
-        may_measure = self.rounds.state is State.FINISHED and self._get_pause_reason() is None
+        may_measure = self.rounds.state is LoopState.FINISHED and self._get_pause_reason() is None
         if self._check_loss is not None and self.loss_monitor.is_check_due and may_measure:
             await self._check_loss(self.loss_monitor)
 

@@ -48,6 +48,8 @@ MEASURING_ERRORS = (SpikemeshError, OSError, MemoryError, RuntimeError)
 class Aggregator:
     """A node's side as an aggregator. It does nothing while the node has another role.
 
+    The aggregators of a public run are its sealers, so `NodeContext.is_sealer` and `Roster.sealers` tell who is one.
+
     Attributes:
         schedule: When the cohorts close.
         queue: The updates that wait for the next aggregate.
@@ -85,8 +87,7 @@ class Aggregator:
 
     async def run(self) -> None:
         """Collect and close cohorts until canceled. Call `close_cohort` afterward, to publish the last one."""
-        # A node that was offline must first learn of the bans, and of what other aggregators have
-        # published.
+        # A node that was offline must first learn of the bans, and of the other aggregators' aggregates.
         await self._context.has_started.wait()
         self._is_running = True
         try:

@@ -6,27 +6,13 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from spikemesh.public.protocol import MAX_OUTCOMES, Outcome, Rejection
+from spikemesh.public.protocol import FAULTS, MAX_OUTCOMES, UNWANTED, Outcome, Rejection
 from spikemesh.swarm.crdt import Update
 
 MAX_LOGGED_KEYS = 4096
 MAX_SCREENED_KEYS = 64
 
 RECENT_ROUNDS = 16
-
-UNWANTED = frozenset({Rejection.BANNED, Rejection.ROLLED_BACK, Rejection.FINISHED})
-"""The rejections of work that the run does not want. They do not lower the share of work that is used."""
-
-FAULTS = frozenset(
-    {
-        Rejection.BANNED,
-        Rejection.INVALID,
-        Rejection.COPY,
-        Rejection.LOW_REPUTATION,
-        Rejection.HARMFUL,
-    }
-)
-"""The rejections that say something about the guest. The others can happen to anybody."""
 
 
 class ScreenedKey(NamedTuple):

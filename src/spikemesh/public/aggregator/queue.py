@@ -21,7 +21,7 @@ from spikemesh.public.aggregator.slots import Slots
 from spikemesh.public.aggregator.traffic import AggregatorTraffic
 from spikemesh.public.limits import find_rejection, get_round_s
 from spikemesh.public.protocol import (
-    BLAMELESS,
+    FAULTS,
     MAX_OTHER_AGGREGATORS,
     MAX_OUTCOMES,
     Outcome,
@@ -80,8 +80,7 @@ class GuestQueue:
         secret: 32 bytes that guests cannot guess.
 
     Attributes:
-        downloading: The update that is being downloaded from each key. It joins the cohort that is open when it
-            arrives.
+        downloading: The update that is being downloaded from each key. On arrival, it joins the open cohort.
         waiting: The downloaded update of each key, oldest first. It stays here while its cohort is closing.
     """
 
@@ -159,7 +158,7 @@ class GuestQueue:
         return self._make_receipt(key, "ready" if has_slot else "full")
 
     def _submit(self, update: Update) -> Receipt:
-        """Start to download an update whose signature is valid, if it may count and the cohort has a slot for it."""
+        """Start to download an update whose signature is valid, if it may count and its guest has a slot."""
         key = update.signer
         held = self._get_update(key)
         if held is not None and held.seq == update.seq:
@@ -296,10 +295,10 @@ class GuestQueue:
         del self.waiting[update.signer]
         self._closing.discard(update.signer)
         self.log.add(update, rejection)
-        if rejection in (None, Rejection.SCALED_DOWN, Rejection.WITHHELD, *BLAMELESS):
-            self.slots.record_work(update.signer)
-        else:
+        if rejection in FAULTS:
             self.slots.record_rejection(update.signer)
+        else:
+            self.slots.record_work(update.signer)
 
     def end_closing(self, member_bytes: int) -> None:
         """Give out the free slots. `member_bytes` is the size of the members' updates since the last call."""

@@ -1,8 +1,8 @@
 """Decide which guests an aggregator takes, so that neither a crowd nor a flood of keys displaces those who work.
 
-A guest keeps its slot from round to round, while it checks in and its updates are
-used. Slots that become free are drawn by lot among the guests that wait. Time is counted in closed cohorts, so no
-slot expires while the aggregator sleeps. See docs/design/one-pc.md.
+A guest keeps its slot from round to round, while it checks in and its updates are used. Slots that become free are
+drawn by lot among the guests that wait. Time is counted in closed cohorts, so no slot expires while the aggregator
+sleeps. See docs/design/one-pc.md.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class Slots:
             if key not in delivering and (slot.num_silent > grace_rounds or slot.num_idle > max_idle):
                 del self._slots[key]
 
-        # Shorter rounds take places away. The members' traffic varies, so it only keeps further guests out.
+        # Shorter rounds take slots away. The members' traffic varies, so it only keeps further guests out.
         self.capacity = traffic.count_slots(self.link)
         num_kept = replace(traffic, member_bytes=0.0).count_slots(self.link)
         established_first = sorted(self._slots, key=lambda key: not self._is_established(key))

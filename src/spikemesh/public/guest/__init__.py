@@ -5,7 +5,7 @@ Modules:
     guest: Moves between those states, as its aggregator's receipts say.
     rounds: The policy with which the training loop ends a round, and compresses its changes.
     outbox: Keeps the last update until an aggregator has downloaded it.
-    contact: Sends a submission to one aggregator after another.
+    contact: Finds the aggregators, and sends a submission to one of them.
     choice: Which aggregator to ask first, and when to pause because no update is used.
     sent_updates: What has become of the delivered updates.
 """

@@ -86,7 +86,7 @@ class Guest:
         self._has_news = asyncio.Event()
         self._contact = Contact(node)
         self._choice = AggregatorChoice(node.id)
-        self._holder: bytes | None = None  # The aggregator that has the newest update, and has not judged it yet.
+        self._last_aggregator: bytes | None = None  # It has the newest update, and has not judged it yet.
         self._num_tries_left: float = MAX_UNANSWERED
 
         # The times after which there is an obstacle, or after which it is gone.
@@ -143,7 +143,7 @@ class Guest:
     async def deliver(self, record: Record, delta: Blob) -> None:
         """Store an update durably, and return without waiting for an aggregator. The outbox must be empty."""
         await self.outbox.put(record, delta)
-        self._holder = None
+        self._last_aggregator = None
         self._delivery_start_s = self.node.clock.boottime_s()
         if not isinstance(self.state, Waiting):
             self._enter(Delivering())
@@ -155,13 +155,14 @@ class Guest:
         async with give_up_after(timeout_s):
             while self.outbox.unsent is not None:
                 await self._take_turn()
-                if self._holder is None:
+                if self._last_aggregator is None:
                     return
                 await self.node.clock.sleep(FLUSH_POLL_S)
 
     # --- The states
 
     def _enter(self, state: State) -> None:
+        """Move to a state, except that a pause for unused updates overrides every other one."""
         self.state = Waiting(Obstacle.UNUSED) if self._is_pausing() else state
 
     def _is_pausing(self) -> bool:
@@ -248,7 +249,7 @@ class Guest:
         if isinstance(self.state, Idle):
             self._enter(self._choose_state(None))
         answer = None
-        if self.outbox.unsent is not None or self._holder is not None or self._needs_slot():
+        if self.outbox.unsent is not None or self._last_aggregator is not None or self._needs_slot():
             answer = await self._ask_aggregators()
         else:
             self._stop_unreachable_timer()
@@ -267,7 +268,7 @@ class Guest:
         records = node.ledger.records
         is_current = record.body.rollback_id == records.manifest.body.rollback_id and not records.is_budget_spent
         if is_current and record.body.signer == node.id and node.role == "guest":
-            # Damage is one reason why a delivery is late. Reading the delta in every turn would cost too much.
+            # Damage is one reason why a delivery is late. Verifying the delta before that would be wasted work.
             if await self.outbox.has_delta(record, verify=self._is_delivery_late()):
                 return
             node.events.emit(describe_damaged_file("the delta in the outbox", "This update is dropped"))
@@ -282,10 +283,10 @@ class Guest:
             unreachable = Waiting(Obstacle.UNREACHABLE)
             self._unreachable_timer = loop.call_later(PATIENCE_ROUNDS * self.round_s, self._enter, unreachable)
 
-        # Only the holder knows the outcome, and no other aggregator may get an update that the holder is downloading.
+        # Only the aggregator that has an update knows its outcome, and no other may get it in the meantime.
         aggregators = self._choice.rank(self._contact.list_aggregators())
-        aggregators.sort(key=lambda aggregator: aggregator != self._holder)
-        self._holder = None
+        aggregators.sort(key=lambda aggregator: aggregator != self._last_aggregator)
+        self._last_aggregator = None
         record = self.outbox.unsent
         answer = None
         for aggregator in aggregators:
@@ -315,7 +316,7 @@ class Guest:
         if receipt.state != "full":
             self.max_bytes = receipt.max_bytes
         if receipt.state in ("downloading", "queued"):
-            self._holder = aggregator
+            self._last_aggregator = aggregator
         if receipt.state == "later" and self._is_delivery_late():
             self._choice.leave(aggregator)
         if offered is not None and receipt.state in ("queued", "judged"):

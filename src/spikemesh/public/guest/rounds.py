@@ -1,4 +1,4 @@
-"""A guest's policy of rounds: train until the aggregator wants the update, and send the signs of all changes.
+"""A guest's policy of rounds: train until the aggregator wants the update, and send the signs of the changes.
 
 Apart from its format, a guest takes the same outer step as a member (`diloco.outer.step`). Its aggregator then decides
 what is merged (`public.screening.outer_step`).

@@ -1,11 +1,12 @@
 """The states of a guest. It applies for a slot, waits, trains and delivers.
 
     Idle -> Applying -> Training <-> Delivering
-               |  ^
-               v  |
-             Starting
+               |           ^
+               v           |
+            Starting ------+
 
-A guest goes from any state to `Waiting` if there is an obstacle, and to `Idle` if it stops training.
+Only a newcomer passes through `Starting`. A guest without an update returns to `Applying` if no aggregator answers.
+It goes from any state to `Waiting` if there is an obstacle, and to `Idle` if it stops training.
 `Guest._choose_state` has the rules. Each state is immutable, so the training loop's thread can read it at any time.
 """
 

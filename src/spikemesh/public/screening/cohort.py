@@ -53,8 +53,8 @@ class Cohort:
         unit: The root mean square of an update with the size 1.
     """
 
-    def __init__(self, cohort: Sequence[Submitted], reputations: Reputations, recent: RecentUpdates, unit: float):
-        ranked = sorted(cohort, key=lambda submitted: reputations.rank(submitted.update.signer))
+    def __init__(self, updates: Sequence[Submitted], reputations: Reputations, recent: RecentUpdates, unit: float):
+        ranked = sorted(updates, key=lambda submitted: reputations.rank(submitted.update.signer))
         self.updates = {submitted.update.signer: submitted for submitted in ranked}
         self.rejections: dict[bytes, Rejection] = {}
         self.fingerprints: dict[bytes, Fingerprint] = {}
@@ -64,6 +64,7 @@ class Cohort:
         self.unit = unit
 
     def reject(self, key: bytes, rejection: Rejection) -> None:
+        """Leave an update out. Its key keeps its reputation and its standing, unless the caller also demotes it."""
         del self.updates[key]
         self.rejections[key] = rejection
 

@@ -109,8 +109,7 @@ class LossTest:
         factors = [boost * share.factor for share in shares.values()]
         aggregate = self.compute_aggregate(WeightedSum(deltas, factors), length)
 
-        # An aggregate holds only a part of its step. The rest follows in later aggregates, when these guests may have
-        # left.
+        # An aggregate holds only a part of its step. The rest follows later, when these guests may have left.
         thetas = [self.theta, self._move(aggregate.change), self._move(aggregate.step)]
         before, with_aggregate, with_step = self.model.compare_losses(thetas)
         aggregate_rise = Rise.between(before, with_aggregate)

@@ -1,7 +1,7 @@
 """An aggregator's outer optimizer, which turns the mean of its guests' updates into an aggregate.
 
     remainder += outer_lr * (the mean, with each matrix orthogonalized)
-    aggregate       = quantize(the top k values of remainder)
+    aggregate  = quantize(the top k values of remainder)
     remainder -= aggregate
 
 A few directions of a matrix dominate the mean, because each guest finds them alone. What only many guests can find
