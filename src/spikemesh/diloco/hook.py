@@ -263,17 +263,17 @@ class StepHook:
         self._tokens_after_round = rounds.newest_records.num_tokens + ended.num_tokens
         self.job = self._start_job(self._publish(ended))
 
-    def _finish_job(self, outcome: JobResult) -> None:
-        # After any other outcome, the outer optimizer may lack the last update, which the model must keep.
-        if outcome is JobResult.CONTINUE:
+    def _finish_job(self, job_result: JobResult) -> None:
+        # After any other result, the outer optimizer may lack the last update, which the model must keep.
+        if job_result is JobResult.CONTINUE:
             self._learner.update_model()
             self._rounds.policy.note_weights(self._rounds.records)
             self.is_publishing = False
-        elif outcome is JobResult.SAVE_AND_STOP and self._learner.saves_state:
+        elif job_result is JobResult.SAVE_AND_STOP and self._learner.saves_state:
             self._rounds.save_progress(self._learner.state())
         self._rebase_timer.stop()
         self._has_started = True
-        self.is_done = outcome is not JobResult.CONTINUE
+        self.is_done = job_result is not JobResult.CONTINUE
         self.job = None
 
     # --- Jobs
@@ -332,9 +332,9 @@ class StepHook:
             await deleting
             return JobResult.STOP
         # Deleting a large file can take a second, so the rebase does not wait for it.
-        _, outcome = await asyncio.gather(deleting, self._start_round())
+        _, job_result = await asyncio.gather(deleting, self._start_round())
         learner.round_length.record_publishing(time.perf_counter() - start_s - self._waited_s)
-        return outcome
+        return job_result
 
     def _take_merged_weights(self, *, discard_changes: bool = False) -> None:
         """Rebase onto the latest merged weights. Drop local progress with `discard_changes`, or if it is spoiled."""
