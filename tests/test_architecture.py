@@ -104,7 +104,9 @@ LAYERS: Mapping[str, Layer] = {
         "numpy msgspec blake3 cryptography",
     ),
     "swarm.extension": _layer("the interface for extensions knows none of them", "swarm.codec"),
-    "swarm.store": _layer("the store does not interpret what it stores", "utils.coordinates utils.files", "blake3"),
+    "swarm.store": _layer(
+        "the store does not interpret what it stores", "utils.coordinates utils.files", "blake3 msgspec"
+    ),
     "swarm.transport": _layer("the transport does not interpret what it carries", "", "iroh fsspec"),
     "swarm.clock": _layer("a clock needs only the operating system"),
     "swarm.events": _layer("events are plain data", "swarm.clock", "msgspec"),

@@ -111,7 +111,6 @@ async def start_from_history(swarm: Swarm, index: int, history: Replica) -> Node
     ledger = Ledger(member.store, GENESIS, RUN_ID, THETA0)
     ledger.sums.store_chunks(history.accumulator)
     ledger.replica = history
-    ledger.stored_records = history.records
     ledger.recompute()  # The ledger then also knows the digest to compare with those of peers.
     return await swarm.open(member, ledger)
 

@@ -21,6 +21,7 @@ An error's `hint` says how to fix it, and may name a command or a flag. It is th
     ├── StoreError             a local file operation failed
     │   ├── StoreFull          the disk is full
     │   ├── StoreCorrupt       stored data is damaged
+    │   │   └── StateDamaged   a node must download its copy of the run again
     │   ├── StoreBusy          another process is using the folder
     │   └── BlobMissing        this node lacks data, such as a delta, that was requested by hash
     └── TransportError         communication with a peer failed
@@ -130,6 +131,10 @@ class StoreFull(StoreError):
 
 class StoreCorrupt(StoreError):
     """Stored data differs from what was written."""
+
+
+class StateDamaged(StoreCorrupt):
+    """A node has lost its state file or a blob of its manifest, and must download its copy of the run again."""
 
 
 class StoreBusy(StoreError):

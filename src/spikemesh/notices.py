@@ -105,7 +105,7 @@ class Code(StrEnum):
     # Events of the node's folder
     UNRELIABLE_LOCKS = auto()
     FILE_DAMAGED = auto()
-    PEER_TOO_OLD_TO_REPAIR = auto()
+    STATE_SET_ASIDE = auto()
     RESTORE_POINT_SAVED = auto()
     RESTORE_POINT_FAILED = auto()
     RECORDING_FAILED = auto()
@@ -170,7 +170,7 @@ class Code(StrEnum):
 
     # Conditions: problems of the node
     DISK_NEARLY_FULL = auto()
-    FILES_LOST = auto()
+    CATCHING_UP_AFTER_DAMAGE = auto()
     NO_LONGER_MEMBER = auto()
     PEERS_DIVERGED = auto()
     BUCKET_UNREACHABLE = auto()

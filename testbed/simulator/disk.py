@@ -60,8 +60,6 @@ class MemoryBlobs:
     def delete(self, digest: bytes) -> None:
         self._blobs.pop(digest, None)
 
-    set_aside = delete
-
 
 class MemoryStore:
     """A `NodeStorage` in memory. See `spikemesh.swarm.store.Store` for the methods.

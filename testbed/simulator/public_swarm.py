@@ -117,7 +117,7 @@ def scale_limits() -> Iterator[None]:
                 stack.enter_context(mock.patch.object(module, name, value))
         # These timers have nothing to do here, and would take much of the simulation's time.
         stack.enter_context(mock.patch("spikemesh.public.guest.contact.REDIAL_S", 120.0))
-        stack.enter_context(mock.patch("spikemesh.swarm.sync.repair.PERIOD_S", ROUND_S))
+        stack.enter_context(mock.patch("spikemesh.swarm.sync.housekeeping.PERIOD_S", ROUND_S))
         cache_bytes = multipart.MAX_CACHE_BYTES // SCALE
         stack.enter_context(mock.patch.object(multipart.MemoryPartCache.__init__, "__defaults__", (cache_bytes,)))
         yield

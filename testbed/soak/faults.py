@@ -11,8 +11,10 @@ from pathlib import Path
 from blake3 import blake3
 
 from spikemesh.notices import Code
+from spikemesh.run.folder import DAMAGED
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.merged_weights import read_records
+from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.store import get_blob_path
 from testbed.soak.processes import EXIT_DISK_FULL, SoakNode
 from testbed.soak.schedule import SEALERS, Fault, File, Kind
@@ -111,14 +113,14 @@ def flip_bit(world: World, fault: Fault) -> None:
 
 
 def _flip_in_folder(world: World, fault: Fault) -> None:
-    """Damage a file while its node is down, because a running node reads some files only once a day."""
+    """Damage a file that a node reads when it starts, while it is down."""
     node = world.workers[fault.target]
-    node.kill()
+    _kill_once_delivered(world, node)
     manifest = read_records(node.folder.path).manifest.body
     digests = {
         File.WEIGHTS: node.folder.read_genesis().init_hash,
         File.CHUNK: manifest.chunks[0].hash,
-        File.PAGE: manifest.pages[int(fault.position * len(manifest.pages))].hash,
+        File.PAGE: manifest.pages[-1].hash,
     }
     digest = digests[fault.file]
     path = get_blob_path(node.folder.path / "blobs", digest)
@@ -127,16 +129,30 @@ def _flip_in_folder(world: World, fault: Fault) -> None:
 
     def is_reported() -> bool:
         lines = node.log_path.read_bytes()[log_bytes:].decode().splitlines()
-        return any(Code.FILE_DAMAGED in line and path.name in line for line in lines)
-
-    def is_repaired() -> bool:
-        is_needed = fault.file is File.WEIGHTS or digest in read_records(node.folder.path).manifest.signed.blobs
-        return _is_intact(path) or not is_needed
+        code = Code.FILE_DAMAGED if fault.file is File.WEIGHTS else Code.STATE_SET_ASIDE
+        return any(code in line and path.name in line for line in lines)
 
     world.restart(node)
     world.wait(f"{node.name} reports {path}", is_reported)
-    world.wait_for_updates(node, 1)  # Until then, its folder may be unreadable.
-    world.wait(f"{node.name} repairs {path}", is_repaired)
+    if fault.file is not File.WEIGHTS:
+        shutil.rmtree(node.folder.path / DAMAGED)  # The node tells its user to do so.
+    world.wait_for_updates(node, 1)
+
+
+def _kill_once_delivered(world: World, node: SoakNode) -> None:
+    """Kill a node at a moment when another member has its manifest and its tail, since it will set both aside."""
+    others = [other for other in world.workers.values() if other is not node and not other.is_guest]
+    while True:
+        node.kill()
+        world.sleep_until(world.elapsed_s + 1.0)
+        own = read_records(node.folder.path)
+        reads_last_page = own.manifest.body.num_updates % PAGE_RECORDS > 0  # A start does not read a full page.
+        for other in others:
+            records = read_records(other.folder.path)
+            if reads_last_page and records.rank >= own.rank and all(record_id in records for record_id in own.tail):
+                return
+        world.restart(node)
+        world.wait_until_spread()
 
 
 def _flip_in_bucket(world: World, fault: Fault) -> None:

@@ -133,8 +133,8 @@ def test_a_restore_point_passes_on_its_own_credit_and_the_newest_decisions(
     assert find_logged(caplog, Code.NEWER_SETTINGS_KEPT)
     assert read_credit(new.path).keys() == {"ada"}
 
-    for database in old.path.glob("*.sqlite*"):
-        database.write_bytes(b"damaged")
+    for state_file in old.path.glob("state"):
+        state_file.write_bytes(b"damaged")
     rescued = spikemesh.create(tmp_path / "rescued", init_from=point)
     assert read_credit(rescued.path).keys() == {"ada", "mallory"}
 

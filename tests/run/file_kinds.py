@@ -7,12 +7,9 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import NamedTuple
 
-from blake3 import blake3
-
 from spikemesh.run.damage import FILES_WITH_BACKUPS
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
-from spikemesh.swarm.codec.decisions import encode_roster
 
 DAMAGES = ("flip", "truncate", "delete")
 CHANGES = ("flip", "truncate")
@@ -21,6 +18,7 @@ CHANGES = ("flip", "truncate")
 class Outcome(Enum):
     INTACT = auto()
     LACKS_AN_UPDATE = auto()
+    SET_ASIDE = auto()
     ERROR = auto()
 
 
@@ -48,15 +46,11 @@ TRANSIENT = Kind(named=(), is_transient=True)
 
 KINDS = {
     "initial weights": Kind(alone=Outcome.ERROR),
-    "page": Kind(alone=Outcome.ERROR),
-    "chunk": Kind(alone=Outcome.ERROR),
+    "page": Kind(alone=Outcome.ERROR, with_peer=Outcome.SET_ASIDE),
+    "chunk": Kind(alone=Outcome.ERROR, with_peer=Outcome.SET_ASIDE),
     "tail delta": Kind(alone=Outcome.LACKS_AN_UPDATE),
-    "archived delta": Kind(named=CHANGES),  # A deleted one looks as if it had been pruned.
-    "copy of a record": Kind(),
-    "copy of the manifest": Kind(),
-    "copy of the decisions": Kind(),
-    "node.sqlite": Kind(marker=b"rollback_id"),
-    "node.sqlite-wal": TRANSIENT,
+    "archived delta": UNUSED,  # A lost one counts as pruned.
+    "state": Kind(alone=Outcome.ERROR, with_peer=Outcome.SET_ASIDE),
     "identity.key": Kind(alone=Outcome.ERROR, with_peer=Outcome.ERROR),
     **{name: Kind() for name in FILES_WITH_BACKUPS},
     **{f"backup/{name}": Kind() for name in FILES_WITH_BACKUPS},
@@ -108,9 +102,6 @@ def _find_blob_roles(folder: Path) -> dict[str, str]:
         "chunk": [chunk.hash for chunk in manifest.body.chunks],
         "tail delta": [record.body.delta_hash for record in records.tail.values()],
         "archived delta": [record.body.delta_hash for record in manifest.history],
-        "copy of a record": list(records.tail),
-        "copy of the manifest": [manifest.signed.id],
-        "copy of the decisions": [blake3(encode_roster(records.roster)).digest()],
     }
     return {digest.hex(): role for role, digests in hashes.items() for digest in digests}
 

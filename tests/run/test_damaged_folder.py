@@ -121,8 +121,6 @@ async def make_image(root: Path, stack: contextlib.ExitStack, *, has_peer: bool)
             while not any(other.set_digest == node.ledger.records.digest for other in node.find_members()):
                 await asyncio.sleep(0.05)
         session.write_status(None)
-        # With all deltas, the node would recompute a chunk by itself.
-        node.ledger.store.blobs.delete(node.ledger.manifest.history[0].body.delta_hash)
         node.ledger.store.pieces.put_verified(node.ledger.run_id, folder.genesis_path.read_bytes())
         path = shutil.copytree(folder.path, root / "image", ignore=shutil.ignore_patterns("*.unfinished"))
         digest = node.ledger.replica.accumulator.digest
@@ -159,9 +157,8 @@ def image(company: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Im
 
 
 async def restart(path: Path, training: FakeTraining, digest: bytes | None) -> None:
-    """Start a node, let it check its blobs once, and wait until it has `digest`, if given."""
+    """Start a node, and wait until it has `digest`, if given."""
     async with start_node(path, training, {}) as session:
-        await session.node.repair.check()
         while digest not in (None, session.node.ledger.replica.accumulator.digest):
             await asyncio.sleep(0.05)
 
@@ -216,20 +213,25 @@ def test_damaged_file(
     damage_file(folder.path / victim, damage, kind.marker)
 
     training = FakeTraining(1)  # The node has trained more rounds than this, so it publishes nothing.
-    error = run_and_get_error(folder.path, training, image.digest if outcome is Outcome.INTACT else None)
+    error = run_and_get_error(folder.path, training, None if outcome is Outcome.LACKS_AN_UPDATE else image.digest)
 
     if outcome is Outcome.ERROR:
         assert isinstance(error, StoreCorrupt) and str(victim) in str(error) and error.hint
     else:
         assert error is None
-        assert read_merged_weights(folder.path).records.num_visible == NUM_UPDATES - (outcome is not Outcome.INTACT)
+        assert read_merged_weights(folder.path).records.num_visible == NUM_UPDATES - (
+            outcome is Outcome.LACKS_AN_UPDATE
+        )
         assert training.session.config == RunFolder(image.path).read_config()
         assert training.session.node.role == "sealer"
-    if outcome is not Outcome.ERROR and damage in kind.named:
+    if outcome is Outcome.SET_ASIDE:
+        (event,) = (event for event in training.events if event.code == Code.STATE_SET_ASIDE)
+        assert str(victim) in event.text
+    elif outcome is not Outcome.ERROR and damage in kind.named:
         named = [event.fields["path"] for event in training.events if event.code == Code.FILE_DAMAGED]
         assert named == [str(folder.path / victim)]
     if outcome is Outcome.INTACT and damage in kind.named and victim.parts[0] in ("blobs", "backup"):
-        is_optional = name == "archived delta"
-        assert is_optional or (folder.path / victim).is_file()
+        assert (folder.path / victim).is_file()
     kept = [path for path, other in image.kinds.items() if path != victim and not KINDS[other].is_transient]
-    assert not [path for path in kept if not (folder.path / path).is_file()]
+    places = (folder.path, folder.path / "damaged" / "1")
+    assert all(any((place / path).is_file() for place in places) for path in kept)

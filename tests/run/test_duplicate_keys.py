@@ -1,4 +1,4 @@
-"""Tests for a node whose folder was copied or whose database was lost, and for replacing a node's key.
+"""Tests for a node whose folder was copied or restored, and for replacing a node's key.
 
 The nodes run in one process, with real folders, an in-memory network and virtual time.
 """
@@ -77,25 +77,6 @@ def run_with_two_nodes(path: Path, scenario: Callable[[RunFolder, RunFolder], Co
 
     with in_virtual_time(random.Random(0)) as runner:
         runner.run(main())
-
-
-def test_lost_database_keeps_the_key_and_all_updates(tmp_path: Path) -> None:
-    """No peer is running, so the node uses its sequence numbers a second time."""
-
-    async def scenario(admin: RunFolder, member: RunFolder) -> None:
-        key = get_key(member)
-        old_ids = read_ids(member)
-        initial_weights = member.read_genesis().init_hash.hex()
-        for path in (*member.path.glob("node.sqlite*"), *member.path.glob("blobs/*/*")):
-            if path.name != initial_weights:
-                path.unlink()
-        async with running(member):
-            await asyncio.sleep(SETTLE_S / 4)
-        assert read_ids(member) and not read_ids(member) & old_ids
-        await assert_all_updates_merge(admin, member)
-        assert get_key(member) == key
-
-    run_with_two_nodes(tmp_path, scenario)
 
 
 def test_restored_backup_keeps_its_key(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import sqlite3
 import subprocess
 import sys
 from pathlib import Path
@@ -18,10 +17,8 @@ from spikemesh.run import merged_weights
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.swarm.crdt.moderation import Retract
 from spikemesh.swarm.ledger import chunks
-from spikemesh.swarm.store import get_blob_path, view
-from spikemesh.swarm.store.database import OPEN_DATABASES
+from spikemesh.swarm.store import get_blob_path
 from testbed.hang import HANG_S, wait_until
-from testbed.machine import IS_WINDOWS
 from tests.run.pruning_node import THETA0, contribute, create_run, describe, describe_ledger, open_ledger, seal, sign
 from tests.support.budget import TINY_ROUND
 
@@ -30,8 +27,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    # These characters are special in SQLite's URIs. Windows forbids the question mark.
-    path = tmp_path / ("a node#%" if IS_WINDOWS else "a node?#%")
+    path = tmp_path / "node"
     create_run(path)
     return path
 
@@ -81,7 +77,7 @@ def test_reading_a_node_that_publishes_and_prunes_and_is_then_killed(folder: Pat
         node.wait()
     before = list_files(folder)
     seen.append(read_state(folder))
-    assert list_files(folder) == before and folder / "node.sqlite-wal" in before
+    assert list_files(folder) == before
     with open_ledger(folder) as ledger:
         states = [*log.read_text().split(), describe_ledger(ledger)]
     assert sum(1 for _ in (folder / "blobs").glob("*/*")) < 16  # Two sets of chunks and a few deltas.
@@ -91,13 +87,12 @@ def test_reading_a_node_that_publishes_and_prunes_and_is_then_killed(folder: Pat
 
 @pytest.mark.parametrize(
     ("module", "name"),
-    [(merged_weights, "read_stored_delta"), (merged_weights, "_read_blob"), (view, "_iter_current_wal")],
+    [(merged_weights, "read_stored_delta"), (merged_weights, "_read_blob")],
 )
 def test_seal_and_prune_in_the_middle_of_a_read(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, module: Any, name: str
 ) -> None:
     with open_ledger(folder) as ledger:
-        OPEN_DATABASES.clear()  # Read as another process would.
         contribute(ledger)
         seal(ledger)
         contribute(ledger)
@@ -106,22 +101,13 @@ def test_seal_and_prune_in_the_middle_of_a_read(
 
         def interfere(*arguments: Any) -> Any:
             monkeypatch.setattr(module, name, original)
-            for _ in range(8):  # Enough for SQLite to checkpoint and reuse its log.
+            for _ in range(2):
                 contribute(ledger)
                 seal(ledger)
             return original(*arguments)
 
         monkeypatch.setattr(module, name, interfere)
         assert read_state(folder) == describe_ledger(ledger) and not caplog.records
-
-
-@pytest.mark.long
-def test_reading_in_the_nodes_process_keeps_the_database_locked(folder: Path) -> None:
-    code = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('SELECT * FROM record')"
-    with open_ledger(folder):
-        read_merged_weights(folder)
-        command = [sys.executable, "-c", code, folder / "node.sqlite"]
-        assert b"locked" in subprocess.run(command, capture_output=True, timeout=HANG_S, check=False).stderr
 
 
 def test_damaged_unsealed_delta_is_left_out_as_at_a_restart(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -132,27 +118,6 @@ def test_damaged_unsealed_delta_is_left_out_as_at_a_restart(folder: Path, caplog
     assert "leaving out an update" in caplog.text and not (folder / "corrupt").exists()
     with open_ledger(folder) as ledger:
         assert state == describe_ledger(ledger)
-
-
-@pytest.mark.parametrize(
-    "damage",
-    [
-        "UPDATE record SET wire = zeroblob(length(wire))",
-        "UPDATE record SET checksum = x'00'",
-        "UPDATE value SET value = x''",
-        "UPDATE value SET value = zeroblob(length(value))",
-    ],
-)
-def test_damaged_database_is_reported(folder: Path, damage: str) -> None:
-    with open_ledger(folder) as ledger:
-        contribute(ledger)
-        seal(ledger)
-        contribute(ledger)
-    connection = sqlite3.connect(folder / "node.sqlite", isolation_level=None)
-    connection.execute(damage)
-    connection.close()
-    with pytest.raises(StoreCorrupt, match=r"node\.sqlite is damaged"):
-        read_merged_weights(folder)
 
 
 @pytest.mark.parametrize("kind", ["chunk", "page"])
@@ -174,8 +139,8 @@ def test_missing_files_are_reported(folder: Path) -> None:
     shutil.rmtree(folder / "blobs")
     with pytest.raises(StoreCorrupt, match="initial weights are missing"):
         read_merged_weights(folder)
-    (folder / "node.sqlite").unlink()
-    with pytest.raises(StoreError, match=r"node\.sqlite is missing"):
+    (folder / "state").unlink()
+    with pytest.raises(StoreError, match="state is missing"):
         read_merged_weights(folder)
 
 

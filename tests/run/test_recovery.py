@@ -224,7 +224,6 @@ def test_node_that_stops_at_once_saves_its_status(folder: Path, run: Run) -> Non
     assert (status["id"], status["num_updates"]) == (RunFolder(folder).read_node_id().hex(), 0)
     assert status["worker"]["round"] > 0, "the figures of the last start are kept"
     assert status["worker"]["state"] == "starting", "the lost update has returned its tokens to the budget"
-    assert "files are damaged" in " ".join(run("status", folder)[1].split())
 
 
 def test_doctor_takes_the_bucket_that_a_ticket_leaves_out(text: Path, tmp_path: Path, run: Run) -> None:

@@ -21,7 +21,7 @@ def test_unknown_format_is_rejected_without_changes(subcommand: str, tmp_path: P
     folder.mkdir()
     (folder / "genesis.msgpack").write_bytes(msgspec.msgpack.encode({"format": FORMAT + 1}))
     (folder / "identity.key").write_bytes(bytes(range(32)))
-    (folder / "node.sqlite").write_bytes(b"a database in an unknown format")
+    (folder / "state").write_bytes(b"a state in an unknown format")
     before = read_files(folder)
     code, _, err = run(subcommand, folder)
     assert code == 3

@@ -24,7 +24,7 @@ def read_replica(folder: RunFolder) -> Replica:
     theta0 = np.zeros(genesis.num_coordinates, np.float32)  # The accumulator does not depend on these.
     with Store.open(folder.path, create=False) as store:
         ledger = Ledger(store, genesis, compute_run_id(genesis), theta0)
-    assert not ledger.lost_at_start
+    assert not ledger.check_blobs()
     return ledger.replica
 
 

@@ -65,7 +65,7 @@ class EarlierRun:
             on_notice(Notice.warning(Code.EARLIER_HISTORY_LOST, text))
             oldest_first.append(RecordSet.initial(genesis, compute_run_id(genesis)))
         records = oldest_first[0]
-        roster = oldest_first[-1].roster
+        roster = records.roster.insert(oldest_first[-1].roster.signed)  # A damaged node may have lost decisions.
 
         changes = ", ".join(iter_changes(records.roster.settings, roster.settings))
         if changes:

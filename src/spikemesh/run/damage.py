@@ -4,7 +4,7 @@ The small files that a node cannot do without have a second copy with a checksum
 `restore_files`, which moves each damaged file to `corrupt/` and restores it from an intact backup. Once the node has
 loaded its files, `save_backups` writes the backups that are missing, including those that were damaged.
 
-The store, which holds the updates, is repaired by `swarm.sync.repair` instead.
+Damage to the store, which holds the updates, is handled by `restore.set_aside` instead.
 
 `Recovery` starts a running node again after an error, so that these repairs apply. See docs/design/failures.md.
 """

@@ -8,7 +8,7 @@ identity.key        The node's secret signing key.
 identity.pub        Its public key, by which damage to the secret key is noticed.
 identity-*.key      Keys that have been replaced.
 invite.key          The secret invite that makes the node a member.
-node.sqlite blobs/  All nodes' weight updates, and the sum of these updates (see `spikemesh.swarm.store`).
+state blobs/        All nodes' weight updates, and the sum of these updates (see `spikemesh.swarm.store`).
 restore-points/     Older merged models (see `spikemesh.run.restore`).
 optimizer/          The local training state, saved each time the node publishes an update.
 local/              The step count and the unshared tensors of a model that is trained with `spikemesh.attach`.
@@ -24,6 +24,8 @@ accepted-costs      The admin's decisions whose costs the user has accepted (see
 site*               The options and the model's wheels of a public run's site (see `spikemesh.ui.site`).
 backup/             Second copies of the small files above, except for config.toml and identity.key (see `backups`).
 corrupt/            Damaged files. Nothing reads or deletes them.
+damaged/            Earlier copies of `state` and `blobs/` that were damaged (see `restore.set_aside`).
+catching-up         Exists until the node has regained what it had in the last of these copies.
 pause.json          Exists while the user has paused training.
 ticket              The secret string with which others join the run through this node. Exists while the node runs.
 commands/           Requests from commands such as `spikemesh admin ban` to the running node, and its replies.
@@ -85,6 +87,7 @@ PEERS = "peers.json"
 ORIGIN = "origin.json"
 PORT = "port"
 ACCEPTED = "accepted-costs"
+DAMAGED = "damaged"
 
 
 class _StoredPeer(msgspec.Struct, frozen=True):
@@ -201,6 +204,15 @@ class RunFolder:
     @property
     def status_path(self) -> Path:
         return self.path / STATUS_NAME
+
+    @property
+    def catching_up_path(self) -> Path:
+        return self.path / "catching-up"
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the node has set a damaged state aside, and has not regained its model yet."""
+        return self.catching_up_path.exists()
 
     @property
     def has_genesis(self) -> bool:

@@ -12,10 +12,18 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from spikemesh.errors import DuplicateKey, StoreError, missing_packages, require_extras
+from spikemesh.errors import (
+    DuplicateKey,
+    StateDamaged,
+    StoreError,
+    first_expected_error,
+    missing_packages,
+    require_extras,
+)
 from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.mailbox import serve_commands
 from spikemesh.run.bootstrap import Contact, make_contact
@@ -29,8 +37,10 @@ from spikemesh.run.damage import Recovery
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import keep_ticket_current, renew_identity
 from spikemesh.run.model_functions import ModelFunctions
+from spikemesh.run.monitor.event_log import log_event
 from spikemesh.run.monitor.health import describe_finished
 from spikemesh.run.monitor.recorder import Recorder
+from spikemesh.run.restore.set_aside import set_state_aside
 from spikemesh.run.session import NodeSession, Worker
 from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.run.target import Target, check_has_route, check_own_address, resolve_target
@@ -176,7 +186,8 @@ async def run_node(
         plan: The result of `prepare_join`.
         until: An async function that runs the node's main coroutine, and cancels that coroutine to stop the node.
         listeners: Callbacks that receive the node's events.
-        recovery: Restarts the node after errors of its files or its training. Without it, these are raised.
+        recovery: Restarts the node after errors of its files or its training. Without it, these are raised, except
+            that a damaged state is always set aside.
     """
     duration = plan.config.duration
     deadline_s = SystemClock().boottime_s() + parse_duration(duration) if duration else None
@@ -188,6 +199,10 @@ async def run_node(
             except TicketChanged as change:
                 config = Target(plan.folder, change.ticket).apply_ticket(plan.config)
                 plan = replace(plan, config=config, contact=make_contact(change.ticket, plan.folder, change.ticket_url))
+            except StateDamaged as damage:
+                has_sources = bool(plan.config.bucket or plan.folder.read_peers()) or plan.contact is not None
+                notice = set_state_aside(plan.folder, damage, has_sources=has_sources)
+                EventBus(SystemClock(), partial(log_event, plan.folder.path), *listeners).emit(notice)
 
 
 async def _run_with_ticket(
@@ -198,7 +213,7 @@ async def _run_with_ticket(
     deadline_s: float | None,
     recovery: Recovery | None,
 ) -> None:
-    """Do what `run_node` does, but raise `TicketChanged` if the run's page has a new ticket."""
+    """Do what `run_node` does, but raise `TicketChanged` and `StateDamaged`."""
     contact = plan.contact
     training = plan.training
     training_delay_s: float | None = None
@@ -259,6 +274,9 @@ async def _run_with_ticket(
                 if not plan.folder.has_genesis:
                     problem = f"the node's folder {plan.folder.path} was moved or deleted while the node was running"
                     raise StoreError(problem, hint="Start the node in its new place, or join again.") from errors
+                if isinstance(damage := first_expected_error(errors), StateDamaged):
+                    await asyncio.to_thread(session.restore_keeper.pin_current_model)  # It is intact in memory.
+                    raise damage from None
                 now_s = session.node.clock.monotonic_s()
                 restart = None if recovery is None else recovery.plan_restart(errors, now_s)
                 if restart is None:
@@ -372,10 +390,10 @@ async def _run_tasks(
             group.create_task(session.restore_keeper.run())
             # The admin may need a command to remove the very peer that keeps the node from catching up.
             group.create_task(serve_commands(node, session.folder))
+            group.create_task(session.report_catching_up())
             if not await connect_to_run(session, contact):
                 text = "no peers are reachable yet; continuing alone and listening for connections"
                 node.events.emit(Notice.info(Code.NO_PEERS_REACHABLE, text))
-            await session.wait_for_repair()
             if was_sealer and node.admin is not None:
                 await node.admin.apply(AddSealer(node.id))
             session.write_status(None)

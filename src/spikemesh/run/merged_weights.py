@@ -25,7 +25,8 @@ import numpy.typing as npt
 from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreBusy, StoreCorrupt
 from spikemesh.run.folder import RunFolder, advise_download, explain_foreign_records
 from spikemesh.run.restore.file import open_sum, read_point_buffers, read_point_records
-from spikemesh.run.restore.points import get_run_folder, is_restore_point, list_points, open_point, read_summary
+from spikemesh.run.restore.points import get_run_folder, is_restore_point, open_point, read_summary
+from spikemesh.run.restore.set_aside import offer_restore_points, refuse_while_catching_up
 from spikemesh.swarm.codec import (
     PackedDelta,
     TensorFileLayout,
@@ -38,12 +39,11 @@ from spikemesh.swarm.codec.pages import PageIndex
 from spikemesh.swarm.crdt import Accumulator, Buffers, Genesis, Record, RecordSet, Update
 from spikemesh.swarm.crdt.buffers import NO_BUFFERS, BufferFold, compute_model_digest
 from spikemesh.swarm.ledger.chunks import ChunkPool
-from spikemesh.swarm.ledger.database_state import SavedLedger
-from spikemesh.swarm.ledger.store_protocol import RUN_KEY
-from spikemesh.swarm.store import get_blob_path, open_store_view
+from spikemesh.swarm.ledger.saved import SavedLedger
+from spikemesh.swarm.store import get_blob_path, read_state
 from spikemesh.swarm.store.blobs import read_verified
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes, iter_tiles
-from spikemesh.utils.files.os_errors import corruption_error, os_errors
+from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.scratch import Blob
 from spikemesh.utils.system.files import open_reader
 from spikemesh.utils.units import quote_path
@@ -51,7 +51,7 @@ from spikemesh.utils.units import quote_path
 Result = TypeVar("Result")
 
 MAX_ATTEMPTS = 50
-"""How often reading starts over because the node has overwritten its database's log or deleted a blob."""
+"""How often reading starts over because the node has deleted a blob."""
 
 Floats = npt.NDArray[np.float32]
 
@@ -97,9 +97,10 @@ def read_merged_weights(source: Path) -> MergedWeights:
     folder = get_run_folder(source)
     genesis = RunFolder.open_existing(folder).read_genesis()
     if not is_restore_point(source):
+        refuse_while_catching_up(RunFolder(folder))
         return _read_consistently(folder, genesis, partial(_compute_weights, folder, genesis))
 
-    # Do not open the node's database, whose damage may be why the restore point is needed.
+    # Do not read the node's state file, whose damage may be why the restore point is needed.
     with open_sum(source, genesis) as total:
         theta = _materialize(folder, genesis, total)
     try:
@@ -115,17 +116,11 @@ def read_merged_weights(source: Path) -> MergedWeights:
 def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet], Result]) -> Result:
     """Call `read` with the node's records, and start over if a new manifest has made the node delete a blob."""
     run_id = compute_run_id(genesis)
-    has_started = RunFolder(folder).read_node_id() is not None
     failed_at = set[tuple[bytes, bytes]]()  # Pairs of a manifest and the hash of a blob that was unreadable under it.
     damaged = set[bytes]()
     for _ in range(MAX_ATTEMPTS):
-        try:
-            with open_store_view(folder) as view:
-                if has_started and view.get_value(RUN_KEY) is None:
-                    raise corruption_error(view.path, "it is empty")
-                saved = SavedLedger.read(view)
-        except StoreBusy:
-            continue
+        state = read_state(folder)
+        saved = SavedLedger.read(state.values.get, list(state.records))
         tail: dict[bytes, Record] = {}
         try:
             with explain_foreign_records(folder):
@@ -137,22 +132,15 @@ def _read_consistently(folder: Path, genesis: Genesis, read: Callable[[RecordSet
             # A node deletes a blob only after a new manifest, so a second failure under the same one means damage.
             if (saved.manifest, error.digest) in failed_at:
                 if all(record.body.delta_hash != error.digest for record in tail.values()):
-                    raise StoreCorrupt(f"{error}.", hint=_advise_repair(folder)) from None
+                    raise StoreCorrupt(f"{error}.", hint=_advise_on_damage(folder)) from None
                 logging.getLogger(__name__).warning("leaving out an update, because %s", error)
                 damaged.add(error.digest)
             failed_at.add((saved.manifest, error.digest))
     raise StoreBusy(f"{folder} kept changing while it was being read. Try again, or stop its node first.")
 
 
-def _advise_repair(folder: Path) -> str:
-    hint = f"Repair it with `spikemesh join {quote_path(folder)}`."
-    points = list_points(folder)
-    if points:
-        hint += (
-            " If no other node has that file, start a new run from a restore point with "
-            f"`spikemesh init NEW_FOLDER --from {quote_path(points[-1].path)}`."
-        )
-    return hint
+def _advise_on_damage(folder: Path) -> str:
+    return f"Download the run again with `spikemesh join {quote_path(folder)}`. {offer_restore_points(folder)}"
 
 
 def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -> dict[str, npt.NDArray[Any]]:

@@ -43,7 +43,12 @@ def find_node(folder: Path) -> NodeThread | None:
 
 def _log_waiting(event: Notice) -> None:
     """Tell a caller that does not listen to events why its call blocks, perhaps for hours."""
-    if event.code in (Code.WAITING_FOR_RUN, Code.PAGE_TICKET_UNUSABLE):
+    if event.code in (
+        Code.WAITING_FOR_RUN,
+        Code.PAGE_TICKET_UNUSABLE,
+        Code.STATE_SET_ASIDE,
+        Code.CATCHING_UP_AFTER_DAMAGE,
+    ):
         log_notice(event)
 
 

@@ -30,9 +30,9 @@ from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics
 from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.points import list_points
+from spikemesh.run.restore.set_aside import describe_catching_up
 from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.sync.repair import make_damage_error
 from spikemesh.utils.files.os_errors import BRIEF_WAIT_S, skip_if_in_use
 
 STATUS_PERIOD_S = 0.5
@@ -85,6 +85,7 @@ class NodeSession:
             loss_unit=self.model.loss_unit,
             can_generate=self.model.sample is not None,
             sealing=self.sealing.statistics(),
+            hold=describe_catching_up(self.folder) if self.folder.is_catching_up else self.node.ledger.hold,
             exit_in_s=self.exit_in_s,
             free_bytes=shutil.disk_usage(self.folder.path).free,
             max_mbit=self.config.max_mbit,
@@ -115,13 +116,12 @@ class NodeSession:
         digest = blake3(self.node.ledger.run_id + self.node.id + step.to_bytes(8)).digest(4)
         return int.from_bytes(digest) >> 2
 
-    async def wait_for_repair(self) -> None:
-        """Wait until lost files of the model are downloaded again. Raise `StoreCorrupt` if there is nobody to ask."""
-        node = self.node
-        while node.ledger.is_damaged:
+    async def report_catching_up(self) -> None:
+        """If the node has set a damaged state aside, say so, and keep its status current until it has caught up."""
+        if self.folder.is_catching_up:
+            self.node.events.emit(describe_catching_up(self.folder))
+        while self.folder.is_catching_up:
             self.write_status(None)
-            if not (node.peers.addresses() or node.buckets):
-                raise make_damage_error(node.ledger)
             await asyncio.sleep(STATUS_PERIOD_S)
 
     async def wait_before_training(self, delay_s: float) -> None:

@@ -37,17 +37,17 @@ from spikemesh.run.monitor.relay import RelayMonitor, is_cut_off
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.restore.keeper import RestoreKeeper
+from spikemesh.run.restore.set_aside import finish_catching_up
 from spikemesh.run.session import NodeSession, replace_old_status
 from spikemesh.run.waiting import Waiter
 from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.codec import compute_run_id, is_portable_url
 from spikemesh.swarm.crdt import Genesis, Roster
-from spikemesh.swarm.events import EventBus, Listener, describe_damaged_file
+from spikemesh.swarm.events import EventBus, Listener
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
-from spikemesh.swarm.store.database import FILE_NAME as DATABASE_NAME
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.transport import PeerAddress, RateLimiter, assume_stranger
@@ -128,11 +128,13 @@ async def open_node(
         save_choices()  # This happens only now, so that options that cannot work are not remembered.
 
     last_stats = folder.read_statistics()
-    with cleanup or contextlib.nullcontext(), Store.open(folder.path, repair=True) as store:
+    is_new = folder.read_node_id() is None
+    with cleanup or contextlib.nullcontext(), Store.open(folder.path, create=is_new) as store:
         clock = SystemClock()
         events = EventBus(clock, partial(log_event, folder.path), *listeners)
         _report_start(folder, config, contact, last_stats, events)
-        _repair_folder(folder, store, events)
+        for damage in restore_files(folder):
+            events.emit(damage)
         if contact is not None and contact.invite is not None:
             folder.write_invite(contact.invite)
         identity = load_identity(folder) or Identity.load_or_create(folder.path)
@@ -282,13 +284,6 @@ def _report_start(
         events.emit(Notice.info(Code.REQUESTING_RUN, f"requesting the run from {sources}", peer=sources))
 
 
-def _repair_folder(folder: RunFolder, store: Store, events: EventBus) -> None:
-    for damage in restore_files(folder):
-        events.emit(damage)
-    if store.has_new_database and folder.read_node_id() is not None:
-        events.emit(describe_damaged_file(folder.path / DATABASE_NAME, "It is rebuilt from the blobs"))
-
-
 def _choose_relays(
     config: NodeConfig, contact: Contact | None, last_stats: NodeStatistics | None, events: EventBus
 ) -> Relays:
@@ -311,13 +306,15 @@ def _choose_relays(
 
 
 def load_ledger(store: Store, genesis: Genesis, theta0: Vector, config: NodeConfig) -> Ledger:
-    """Load the records and the merged model that a node has saved. Raise `StoreCorrupt` if they are damaged."""
+    """Load the records and the merged model that a node has saved. Raise `StateDamaged` if they are damaged."""
     with explain_foreign_records(store.folder):
         return Ledger(store, genesis, compute_run_id(genesis), theta0, round(config.keep_gb * 1e9))
 
 
 async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_patient: bool = False) -> int:
     """Connect to the ticket's peers and to all previously known peers, and return how many responded.
+
+    A node that has set a damaged state aside waits here until it has regained its model.
 
     Args:
         is_patient: Whether to wait longer for them, because the node will stop before gossip could reach them.
@@ -329,7 +326,8 @@ async def connect_to_run(session: NodeSession, contact: Contact | None, *, is_pa
     proofs = session.folder.read_peer_proofs()
     # Save the addresses first, so that a restart can retry without the ticket if connecting fails.
     session.folder.write_peers(peers, proofs)
-    num_reached = await session.node.bootstrap(peers, proofs, is_patient=is_patient)
+    may_start = partial(finish_catching_up, session.folder)
+    num_reached = await session.node.bootstrap(peers, proofs, is_patient=is_patient, may_start=may_start)
     if contact is not None and contact.origin is None and not num_reached and not len(session.node.ledger.records):
         raise PeerUnreachable(
             f"none of the {len(peers)} known peers responded, and no bucket is reachable.",

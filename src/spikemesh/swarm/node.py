@@ -6,7 +6,7 @@ generator are passed in, so the same code runs in the simulator. A node consists
 - Sync backends exchange data with buckets and, by gossip, with random peers.
 - `Admission` validates incoming records and writes them to the ledger.
 - `CatchUp` adopts newer manifests.
-- `Repair` replaces damaged files.
+- `Housekeeping` notices lost files, and deletes unused ones.
 - `Service` answers requests from peers.
 - On a sealer, `Sealer` signs manifests, and `Scorer` measures the validation curve.
 - With the admin key, `Admin` signs decisions.
@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from spikemesh import __version__
@@ -44,8 +44,8 @@ from spikemesh.swarm.sync.bucket.backend import BucketBackend
 from spikemesh.swarm.sync.catch_up import MIN_MERGED_PER_S, CatchUp
 from spikemesh.swarm.sync.downloader import Downloader
 from spikemesh.swarm.sync.gossip import GossipBackend, GossipConfig
+from spikemesh.swarm.sync.housekeeping import Housekeeping
 from spikemesh.swarm.sync.peers import MAX_PEERS, Peer, PeerTable, to_peer_info
-from spikemesh.swarm.sync.repair import Repair
 from spikemesh.swarm.sync.service import Service
 from spikemesh.swarm.sync.uploads import Uploads
 from spikemesh.swarm.transport import PeerAddress, Transport
@@ -74,6 +74,9 @@ GONE_FAILURES = 4
 
 MAX_CATCH_UP_PASSES = 8
 """How often a starting node asks its contacts again, because a sealer signed another manifest during the download."""
+
+START_RETRY_S = 5.0
+"""How long a node that may not start yet waits before it asks its contacts again."""
 
 
 class Node:
@@ -140,7 +143,7 @@ class Node:
             offload=offload,
             has_admin_key=admin_key is not None,
         )
-        self.repair = Repair(self.context, self.peers)
+        self.housekeeping = Housekeeping(self.context)
         self.sealer = Sealer(self.context)
         self.scorer = None if score is None else Scorer(self.context, self.sealer, score)
         self.catch_up.reseal = partial(reseal_on_reset, self.context)
@@ -209,7 +212,7 @@ class Node:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
         async with asyncio.TaskGroup() as group:
             roles = (self.sealer, self.scorer, self.extension)
-            for part in (*self.backends, self.catch_up, self.repair, *roles):
+            for part in (*self.backends, self.catch_up, self.housekeeping, *roles):
                 if part is not None:
                     group.create_task(part.run())
 
@@ -245,6 +248,7 @@ class Node:
         proofs: Mapping[bytes, Proof] | None = None,
         *,
         is_patient: bool = False,
+        may_start: Callable[[RecordSet], bool] = lambda records: True,
     ) -> int:
         """Introduce this node to the peers in `contacts`, and catch up with the peers and buckets that respond.
 
@@ -252,18 +256,29 @@ class Node:
             contacts: The peers' own addresses, the most important first.
             proofs: The proofs that these peers have shown before, by key.
             is_patient: Whether to wait longer for contacts, because the node will stop before gossip reaches them.
+            may_start: Asked after each attempt to catch up, which is repeated until this returns True. None of the
+                node's roles acts before then.
 
         Returns:
             The number of contacts and buckets that responded.
         """
         self.add_contacts(contacts, proofs)  # A contact that does not respond now is retried later.
+        num_reached = await self._catch_up_with(contacts, is_patient=is_patient)
+        while not may_start(self.ledger.records):
+            await self.clock.sleep(START_RETRY_S)
+            addresses = self.peers.sample(MAX_GREETED, exclude=self.id)  # New peers may have called meanwhile.
+            num_reached = await self._catch_up_with(tuple(addresses), is_patient=is_patient)
+        self.context.has_started.set()
+        return num_reached
+
+    async def _catch_up_with(self, contacts: tuple[PeerAddress, ...], *, is_patient: bool) -> int:
+        """Sync once with these peers and with the buckets, and return how many have responded."""
         reachable = await self.greet(contacts, is_patient=is_patient)
         await self.sync_with(reachable)
         num_buckets = 0
         for bucket in self.buckets:
             if await bucket.sync():
                 num_buckets += 1
-        self.context.has_started.set()
         return len(reachable) + num_buckets
 
     async def sync_with(self, addresses: Sequence[PeerAddress]) -> None:

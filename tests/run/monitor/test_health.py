@@ -33,7 +33,6 @@ OLD_REFUSAL = Notice.info(Code.UPDATE_NOT_MERGED, "an update was refused")
         ({"num_peers": 0, "role": "member"}, {}, Code.NO_PEERS_REACHABLE, "warning"),
         ({"time_s": -60}, {}, Code.UNRESPONSIVE, "warning"),
         ({"free_bytes": 5, "num_diverged": 1}, {}, Code.DISK_NEARLY_FULL, "error"),
-        ({"lost_files": ("canary/blob",)}, {}, Code.FILES_LOST, "error"),
         ({"role": "banned"}, {"state": "paused", "pause_reason": PAUSE}, Code.NO_LONGER_MEMBER, "error"),
         ({"num_diverged": 1}, {}, Code.PEERS_DIVERGED, "warning"),
         ({"buckets": (BROKEN_BUCKET,)}, {}, Code.BUCKET_UNREACHABLE, "warning"),
@@ -71,12 +70,12 @@ def test_banned_node_of_a_public_run_is_not_told_how_to_return(is_public: bool) 
         assert ("organizer" in notice.hint) == is_public != ("ticket" in notice.hint)
 
 
-def test_stopped_node_keeps_only_the_problems_of_its_files_and_its_training() -> None:
-    stats = replace(make_statistics(), free_bytes=5, lost_files=("blob",))
+def test_stopped_node_keeps_only_the_problems_of_its_training() -> None:
+    stats = replace(make_statistics(), free_bytes=5)
     stats = replace(stats, worker=replace(stats.worker, notices=(NOT_FINITE,), restart_hint="Run the script."))
-    codes = [Code.FILES_LOST, Code.DISK_NEARLY_FULL, Code.LOSS_NOT_FINITE]
+    codes = [Code.DISK_NEARLY_FULL, Code.LOSS_NOT_FINITE]
     assert [notice.code for notice in find_notices(stats)] == codes
-    assert [notice.code for notice in find_notices(stats, is_running=False)] == [codes[0], codes[2]]
+    assert [notice.code for notice in find_notices(stats, is_running=False)] == [codes[1]]
 
     assert diagnose(stats, FOLDER, is_running=False, now_s=0).code == Code.CRASHED
     stopped = diagnose(stats, FOLDER, is_running=False, now_s=0, has_stopped_cleanly=True)

@@ -195,9 +195,9 @@ def test_a_lone_admin_without_blobs_is_told_to_start_a_new_run(template: Poisone
     for blob in admin.path.glob("blobs/*/*"):
         if blob.name != initial_weights:
             blob.unlink()
-    assert "spikemesh init NEW_FOLDER --from POINT" in run("admin", "rollback", admin.path, point.path, "--yes")[2]
-    advice = run("export", admin.path, "-o", tmp_path / "model.safetensors")[2]
-    assert f"spikemesh init NEW_FOLDER --from {point.path}" in advice
+    assert f"spikemesh join {admin.path}" in run("admin", "rollback", admin.path, point.path, "--yes")[2]
+    for command in (("join", admin.path), ("export", admin.path, "-o", tmp_path / "model.safetensors")):
+        assert f"spikemesh init NEW_FOLDER --from {point.path}" in run(*command)[2]
     assert run("init", tmp_path / "new", "--from", point.path)[0] == 0
 
 

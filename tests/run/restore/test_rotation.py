@@ -129,10 +129,10 @@ def save_mixed_point(node: Keeping) -> Path:
     return node.points[-1].path
 
 
-def test_a_point_has_the_exact_model_and_needs_no_database(node: Keeping) -> None:
+def test_a_point_has_the_exact_model_and_needs_no_state_file(node: Keeping) -> None:
     path = save_mixed_point(node)
-    for database in node.folder.glob("node.sqlite*"):
-        database.write_bytes(b"damaged")
+    for state_file in node.folder.glob("state"):
+        state_file.write_bytes(b"damaged")
     merged = read_merged_weights(path)
     assert describe(merged.digest, merged.theta) == describe_ledger(node.ledger)
     assert (merged.records, merged.num_updates) == (node.ledger.records, 2)

@@ -10,8 +10,7 @@ from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.crdt.moderation import Retract
 from spikemesh.swarm.ledger import ledger
 from spikemesh.swarm.ledger.ledger import Ledger
-from spikemesh.swarm.ledger.recovery import list_required
-from spikemesh.swarm.sync import repair
+from spikemesh.swarm.sync import housekeeping
 from testbed.simulator.disk import MemoryStore
 from testbed.simulator.fixtures import GENESIS, RUN_ID, THETA0
 from tests.swarm.ledger.long_history import Pair, make_pairs, seal_pairs
@@ -39,7 +38,7 @@ def download(target: Ledger, source: Ledger) -> Manifest:
 
 def check_blobs(checked: Ledger, available: set[bytes]) -> None:
     """Check that the store has what is required, those of the `available` deltas that fit, and nothing else."""
-    expected = set(list_required(checked.records))
+    expected = {*checked.manifest.signed.blobs, *(record.body.delta_hash for record in checked.records.tail.values())}
     free_bytes = checked.budget_bytes - checked.records.tail_bytes
     is_stored = []
     for entry in checked.manifest.iter_backward():
@@ -119,7 +118,7 @@ async def test_large_store_is_cleaned_up_after_it_has_started(mesh: Mesh, monkey
     await mesh.stop(0)
     node = await mesh.join(0, budget_bytes=BUDGET_BYTES)
     assert node.ledger.store.blobs.has(PAIRS[0][0].body.delta_hash)
-    await mesh.clock.sleep(2 * repair.PERIOD_S)
+    await mesh.clock.sleep(2 * housekeeping.PERIOD_S)
     check_blobs(node.ledger, list_deltas(PAIRS))
 
 
@@ -130,9 +129,9 @@ async def test_restored_update_whose_delta_a_node_never_had_is_no_damage(mesh: M
     await mesh.decide(Retract((records[-1].id,)))
     mesh.is_withheld = lambda digest: digest == records[-1].body.delta_hash
     node = await mesh.join(1)
-    await mesh.clock.sleep(2 * repair.PERIOD_S)
+    await mesh.clock.sleep(2 * housekeeping.PERIOD_S)
     await admin.admin.apply(None, point)
     await mesh.settle(50)
     assert node.ledger.archive.num_reversible == 0
-    await mesh.clock.sleep(2 * repair.PERIOD_S)
+    await mesh.clock.sleep(2 * housekeeping.PERIOD_S)
     assert not mesh.find_events(1, Code.FILE_DAMAGED)

@@ -14,7 +14,6 @@ from spikemesh.errors import ModerationError
 from spikemesh.notices import Code
 from spikemesh.swarm.crdt.moderation import Retract, Rollback
 from spikemesh.swarm.ledger.ledger import Ledger
-from spikemesh.swarm.ledger.recovery import list_copies
 from spikemesh.swarm.store import Store
 from testbed.sealing import get_visible
 from testbed.simulator.cluster import get_digests
@@ -26,7 +25,6 @@ def count_delta_bytes(ledger: Ledger) -> int:
     """Return the size of all stored blobs, except for the pages and chunks of the manifest and of a download."""
     manifests = [manifest.body for manifest in (ledger.manifest, ledger.staging.manifest) if manifest is not None]
     others = {blob.hash for m in manifests for blob in (*m.chunks, *m.pages)}
-    others |= list_copies(ledger.records).keys()
     return sum(map(ledger.store.blobs.size, set(ledger.store.blobs.hashes()) - others))
 
 

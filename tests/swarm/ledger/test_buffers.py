@@ -10,7 +10,7 @@ import pytest
 import safetensors.numpy
 from msgspec.structs import replace
 
-from spikemesh.errors import InvalidData, ModerationError
+from spikemesh.errors import InvalidData, ModerationError, StateDamaged
 from spikemesh.notices import Code
 from spikemesh.swarm.codec import sign_manifest
 from spikemesh.swarm.crdt import WEIGHT_ONE, BlobRef, Buffers, Genesis, Manifest, Record
@@ -148,27 +148,16 @@ async def test_sealer_cannot_sign_nan_and_its_removal_undoes_other_values(mesh: 
     assert await settle(mesh, 1) == make_buffers(var=8)
 
 
-@each_backend
 @pytest.mark.on_disk
-async def test_lost_buffers_are_rebuilt_or_downloaded(mesh: Mesh, backend: str, tmp_path: Path) -> None:
+async def test_lost_buffers_are_damage(mesh: Mesh, tmp_path: Path) -> None:
     admin = await mesh.join(0)
     await publish(mesh, 0, var=8)
-    await publish(mesh, 0, var=4)
     await mesh.seal()
     digest = admin.ledger.manifest.body.buffers.hash
     await mesh.leave(0)
     get_blob_path(tmp_path / "node-0" / "blobs", digest).write_bytes(b"damaged")
-    assert not (await mesh.join(0)).ledger.is_damaged, "it still has all deltas"
-
-    if backend == "bucket":
-        del mesh.bucket.objects[f"blobs/{digest.hex()}"]
-    await mesh.join(1)
-    await settle(mesh, 2)
-    await mesh.leave(1)
-    for lost in (digest, admin.ledger.manifest.history[0].body.delta_hash):
-        get_blob_path(tmp_path / "node-1" / "blobs", lost).unlink(missing_ok=True)
-    await mesh.join(1)
-    assert await settle(mesh, 2) == make_buffers(var=6)
+    with pytest.raises(StateDamaged, match=digest.hex()):
+        await mesh.join(0)
 
 
 VALID = make_buffers(count=1, var=[2, -3e38]).encode()

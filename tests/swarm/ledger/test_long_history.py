@@ -14,7 +14,7 @@ from spikemesh.swarm.codec import compute_run_id, pages
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.ledger import ledger
 from spikemesh.swarm.ledger.ledger import Ledger
-from spikemesh.swarm.sync import repair
+from spikemesh.swarm.sync import housekeeping
 from testbed.simulator.disk import MemoryBlobs, MemoryStore
 from testbed.simulator.fixtures import THETA0
 from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
@@ -82,7 +82,7 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     monkeypatch.setattr(MemoryBlobs, "has", count_sought)
     monkeypatch.setattr(pages, "CACHED_PAGES", 2)  # A scan must not hide in the cache.
     monkeypatch.setattr(ledger, "MAX_BLOBS_AT_START", PAGE_RECORDS)
-    monkeypatch.setattr(repair, "PERIOD_S", 1e6)  # Its daily survey does list all blobs.
+    monkeypatch.setattr(housekeeping, "PERIOD_S", 1e6)  # Its daily survey does list all blobs.
     return counted
 
 
@@ -99,8 +99,8 @@ def measure(backend: str, store: MemoryStore, counts: Counter[str], folder: Path
             mesh.disks[f"node-{number}"] = copy_store(store)
         counts.clear()
         sealer = await mesh.join(0, is_connected=False, screening=toy.screening)
+        await mesh.clock.sleep(0.1)
         end_step("start")
-        await mesh.clock.sleep(0.0)
         await mesh.connect(0)
         member = await mesh.join(1)
         guest = await mesh.join(2, invite=None)

@@ -26,7 +26,6 @@ from spikemesh.swarm.codec import read_delta
 from spikemesh.swarm.crdt import Accumulator, Record, SignedManifest
 from spikemesh.swarm.crdt.moderation import AddSealer, Retract
 from spikemesh.swarm.ledger.ledger import Ledger
-from spikemesh.swarm.ledger.recovery import list_copies
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
 from testbed.sealing import get_removed, get_visible
@@ -34,7 +33,6 @@ from testbed.simulator import Swarm, VirtualClock, run_in_virtual_time
 from testbed.simulator.cluster import NumpyTrainer, make_virtual_volunteer
 from testbed.simulator.fixtures import ADMIN_KEY, GENESIS, INVITE, NUM_COORDINATES, RUN_ID, THETA0, make_identity
 from testbed.simulator.memory_transport import MemoryNetwork, MemoryTransport
-from tests.swarm.store.samples import count_checkpoint_calls
 
 NUM_SEALED = 12
 NUM_ROUNDS = 2
@@ -126,9 +124,9 @@ async def run_session(folder: Path, seed: int, log_fd: int, announced: Sequence[
 
 
 def check(ledger: Ledger, announced: Sequence[Announcement]) -> None:
-    assert not ledger.lost_at_start
+    assert not ledger.check_blobs()
     assert ledger.manifest.body.reset == ledger.roster.highest_reset, "a reset and its manifest were stored separately"
-    expected = {*ledger.manifest.signed.blobs, *list_copies(ledger.records)}
+    expected = set(ledger.manifest.signed.blobs)
     expected |= {record.body.delta_hash for record in ledger.records}
     assert set(ledger.store.blobs.hashes()) <= expected.union(ledger.staging.list_blobs()), "a blob has leaked"
     for num_decisions, num_sealed, ids in announced:
@@ -181,8 +179,7 @@ def sweep(root: Path, fault: int) -> tuple[int, int]:
     # A kill leaves the same files before a sync as before the next call, by which the node may have announced more.
     LIBRARY.faults_skip_syncs(fault <= 0)
     LIBRARY.faults_arm(0, 0, 0)
-    with count_checkpoint_calls(LIBRARY) as checkpoint_calls:
-        run_without_fault(root / "no-fault")
+    run_without_fault(root / "no-fault")
     num_calls = int(LIBRARY.faults_calls())
     num_ended = 0
     for call_index in range(1, num_calls + 1):
@@ -195,8 +192,7 @@ def sweep(root: Path, fault: int) -> tuple[int, int]:
             error.add_note(f"The fault was at call {call_index}.")
             raise
         num_ended += not survived
-    num_ignored = sum(checkpoint_calls) if fault > 0 else 0
-    return num_calls - num_ignored, num_ended
+    return num_calls, num_ended
 
 
 if __name__ == "__main__":

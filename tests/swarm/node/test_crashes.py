@@ -22,4 +22,4 @@ def test_fault_at_any_disk_call_leaves_a_consistent_history(
     output = run_with_faults(faults_library(tmp_path), "tests.swarm.node.crash_sweep", fault, folder.parent)
     num_calls, num_ended = map(int, output.split())
     assert num_calls > 100
-    assert num_ended > 0.8 * num_calls  # SQLite may ignore the other faults, such as those in a WAL checkpoint.
+    assert num_ended > 0.8 * num_calls

@@ -90,7 +90,7 @@ def test_memory_store_matches_the_disk_store(tmp_path: Path) -> None:
             blob = pairs[0][1]
             assert store.blobs.has(get_visible(first.records)[pairs[0][0].id].delta_hash)
             assert store.blobs.read_range(pairs[0][0].body.delta_hash, 5, 9) == blob[5:14]
-            assert store.blobs.total_bytes == sum(len(record.wire) + len(delta) for record, delta in pairs)
+            assert store.blobs.total_bytes == sum(len(delta) for _, delta in pairs)
             with pytest.raises(BlobMissing):
                 store.blobs.get(bytes(32))
             with pytest.raises(ValueError, match="hash"):

@@ -23,7 +23,7 @@ from blake3 import blake3
 from spikemesh.errors import StoreError, StoreFull
 from spikemesh.swarm.store import Store
 from spikemesh.utils.files import write_file_atomic
-from tests.swarm.store.samples import count_checkpoint_calls, make_bytes, make_record, read_contents
+from tests.swarm.store.samples import make_bytes, make_record, read_contents
 
 KILL = 0
 TORN = -1
@@ -110,11 +110,10 @@ def _run_and_die(node: Path, at: int, fault: int) -> tuple[int, bool]:
 def _sweep_errors(folder: Path, number: int, *, keeps_failing: bool) -> int:
     """Make each call fail, either once or until its operation fails. Retrying the operation must succeed.
 
-    Return the number of calls outside checkpoints.
+    Return the number of calls.
     """
     FAULTS.faults_arm(0, 0, 0)
-    with count_checkpoint_calls(FAULTS) as checkpoint_calls:
-        states = _record_states(folder / "calm")
+    states = _record_states(folder / "calm")
     expected = StoreFull if keeps_failing and number != errno.EIO else StoreError
     num_calls = int(FAULTS.faults_calls())
     for at in range(1, num_calls + 1):
@@ -133,7 +132,7 @@ def _sweep_errors(folder: Path, number: int, *, keeps_failing: bool) -> int:
         FAULTS.faults_arm(0, 0, 0)
         with Store.open(node) as store:
             assert read_contents(store) == states[-1], f"call {at}, after a restart"
-    return num_calls - sum(checkpoint_calls)
+    return num_calls
 
 
 ERRORS: list[StoreError] = []

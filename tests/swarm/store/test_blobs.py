@@ -145,9 +145,9 @@ def test_second_process_gets_store_busy(store: Store) -> None:
 def test_lock_is_released_on_close_and_on_failed_open(folder: Path) -> None:
     with Store.open(folder), pytest.raises(StoreBusy):
         Store.open(folder)
-    (folder / "node.sqlite").write_bytes(b"not a database" * 100)
+    (folder / "state").write_bytes(b"not a database" * 100)
     for _ in range(2):
-        with pytest.raises(StoreCorrupt, match=r"is damaged .* Rebuild it"):
+        with pytest.raises(StoreCorrupt, match="state is missing or damaged"):
             Store.open(folder)
 
 

@@ -30,7 +30,7 @@ def test_kill_at_any_call_loses_no_acknowledged_write(faults: Path, mode: str, f
 def test_error_at_any_call_changes_nothing_and_retry_succeeds(faults: Path, mode: str, folder: Path) -> None:
     num_calls, num_failed = map(int, run_crash(faults, mode, folder).split())
     assert num_calls > 100
-    assert num_failed > 0.8 * num_calls  # SQLite may ignore the other errors, as in a WAL checkpoint.
+    assert num_failed > 0.8 * num_calls
 
 
 @pytest.mark.long
@@ -52,13 +52,11 @@ def test_writes_are_synced_before_acknowledgment(faults: Path, folder: Path) -> 
             unsynced.add(parent)
         elif call.name == "unlink":
             unsynced.discard(path)
-            assert path.removesuffix("-wal").removesuffix("-journal") not in unsynced, f"{path} is still needed"
         elif call.name == "rename":
             assert path not in unsynced, f"{path} is renamed, but its data is not synced"
             unsynced.add(str(Path(call.target).parent))
         elif call.name == "acknowledge":
             num_acknowledged += 1
-            missing = {name for name in unsynced if not name.endswith("node.sqlite")}  # SQLite's logs cover this file.
-            assert not missing, f"run {num_runs}, {path}: acknowledged before {missing} is synced"
+            assert not unsynced, f"run {num_runs}, {path}: acknowledged before {unsynced} is synced"
     assert num_runs > 100
     assert num_acknowledged >= 13 * num_runs

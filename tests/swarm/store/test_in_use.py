@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.swarm.store import Store, view
+from spikemesh.swarm.store import Store, read_state
 from spikemesh.swarm.store.blobs import get_blob_path
 from spikemesh.utils.files.scratch import MAX_HEAP_BYTES, map_file
-from spikemesh.utils.system.files import open_reader, read_at
+from spikemesh.utils.system.files import open_reader
 from tests.support.child import paused_child
 from tests.swarm.store.samples import make_bytes
 
@@ -62,8 +62,12 @@ def test_mapped_blobs_are_deleted_repaired_and_set_aside(store: Store, mapper: s
         blobs.put(DATA)  # It repairs the file.
         assert bytes(blobs.get(digest)) == DATA
 
+        blobs.delete(digest)
+        blobs.put(DATA)
+        path.write_bytes(DATA[::-1])
         keep_mapped()
-        blobs.set_aside(digest)
+        with pytest.raises(StoreCorrupt):
+            blobs.get(digest)
         blobs.put(DATA)
         path.write_bytes(DATA[::-1])
         with pytest.raises(StoreCorrupt):
@@ -77,24 +81,6 @@ def test_mapped_blobs_are_deleted_repaired_and_set_aside(store: Store, mapper: s
     assert [file.read_bytes() == DATA[::-1] for file in (store.folder / "corrupt").iterdir()] == [True]
 
 
-def test_copy_skips_the_bytes_that_sqlite_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Wine would allow the read, and a database of 1 GiB is too slow to make, so both are imitated."""
-    assert view.LOCK_BYTES.start % view.COPY_BYTES == 0
-    locked = slice(2 * view.COPY_BYTES, 2 * view.COPY_BYTES + 512)
-
-    def read_unless_locked(fd: int, offset: int, length: int) -> bytes:
-        assert offset + length <= locked.start or offset >= locked.stop
-        return read_at(fd, offset, length)
-
-    monkeypatch.setattr(view, "LOCK_BYTES", locked)
-    monkeypatch.setattr(view, "read_at", read_unless_locked)
-    data = bytearray(DATA)
-    data[locked] = bytes(512)
-    (tmp_path / "original").write_bytes(data)
-    view._copy_main_file(tmp_path / "original", tmp_path / "copy")
-    assert (tmp_path / "copy").read_bytes() == data
-
-
 WRITER = """
 from spikemesh.swarm.store import Store
 with Store.open(path) as store:
@@ -105,9 +91,8 @@ with Store.open(path) as store:
 
 
 @pytest.mark.long
-def test_database_of_another_process_can_be_read(tmp_path: Path) -> None:
+def test_state_of_another_process_can_be_read(tmp_path: Path) -> None:
     folder = tmp_path / "Zoë Ω #1 %41"
-    with paused_child(WRITER, folder), view.open_store_view(folder) as running:
-        assert running.get_value("key") == b"running"
-    with view.open_store_view(folder) as stopped:
-        assert stopped.get_value("key") == b"stopped"
+    with paused_child(WRITER, folder):
+        assert read_state(folder).values["key"] == b"running"
+    assert read_state(folder).values["key"] == b"stopped"

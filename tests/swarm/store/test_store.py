@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from spikemesh.errors import StoreError
-from spikemesh.swarm.store import Store, open_store_view
+from spikemesh.errors import StateDamaged, StoreError
+from spikemesh.swarm.store import State, Store, read_state, state
 from tests.swarm.store.samples import make_record
 
 RECORDS = [make_record(number) for number in range(5)]
@@ -26,19 +25,25 @@ def test_interrupted_replacement_changes_nothing(store: Store) -> None:
     assert (store.records(), store.get_value("manifest")) == (RECORDS, b"old")
 
 
-def test_view_reads_an_open_and_a_closed_store(store: Store) -> None:
+def test_state_of_an_open_and_a_closed_store_can_be_read(store: Store) -> None:
     store.replace_records(RECORDS, {"manifest": b"1"})
     for _ in range(2):
-        with open_store_view(store.folder) as view:
-            assert (view.records(), view.get_value("manifest"), view.get_value("staged")) == (RECORDS, b"1", None)
+        assert read_state(store.folder) == State(tuple(RECORDS), {"manifest": b"1"})
         store.close()
 
 
-def test_unknown_format_is_refused(folder: Path) -> None:
-    Store.open(folder).close()
-    database = sqlite3.connect(folder / "node.sqlite")
-    database.execute("DROP TABLE value")
-    database.execute("PRAGMA user_version = 1")
-    database.close()
-    with pytest.raises(StoreError, match="has format 1, but this spikemesh reads format 7"):
+def test_unknown_format_is_refused(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(state, "FORMAT", 1)
+        Store.open(folder).close()
+    with pytest.raises(StoreError, match="has format 1") as error:
         Store.open(folder)
+    assert not isinstance(error.value, StateDamaged)
+
+
+def test_folder_of_an_older_version_does_not_count_as_damaged(folder: Path) -> None:
+    (folder / "blobs").mkdir(parents=True)
+    (folder / "node.sqlite").touch()
+    with pytest.raises(StoreError) as error:
+        Store.open(folder)
+    assert not isinstance(error.value, StateDamaged)

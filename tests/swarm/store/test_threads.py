@@ -10,7 +10,7 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.swarm.store import Store, open_store_view
+from spikemesh.swarm.store import Store, read_state
 from tests.swarm.store.samples import make_bytes, make_record, read_contents
 
 NUM_THREADS = 8
@@ -48,8 +48,8 @@ def test_reader_never_sees_half_of_a_replacement(store: Store) -> None:
     def work(thread: int) -> None:
         for i in range(12):
             store.replace_records([record := make_record(i * NUM_THREADS + thread)], {"manifest": record})
-            with open_store_view(store.folder) as view:
-                assert view.records() == [view.get_value("manifest")]
+            state = read_state(store.folder)
+            assert state.records == (state.values["manifest"],)
 
     run_in_threads(work)
 

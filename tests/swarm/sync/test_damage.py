@@ -1,4 +1,4 @@
-"""A damaged file or a flipped bit in memory is repaired or reported, and never spreads to another node."""
+"""A damaged file or a flipped bit in memory is noticed, and never spreads to another node."""
 
 from __future__ import annotations
 
@@ -8,19 +8,16 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from spikemesh.errors import ModerationError, StoreCorrupt
+from spikemesh.errors import ModerationError, StateDamaged
 from spikemesh.notices import Code
-from spikemesh.swarm.codec import PART_BYTES, GetPartHashes, Refusal, decode_message, encode_message
+from spikemesh.swarm.codec import PART_BYTES, GetBlob, GetPartHashes, Refusal, decode_message, encode_message
 from spikemesh.swarm.crdt import Record, Replica
-from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract
-from spikemesh.swarm.ledger.ledger import Ledger
-from spikemesh.swarm.ledger.recovery import list_copies
+from spikemesh.swarm.crdt.moderation import Retract
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.store import Store
 from spikemesh.swarm.store.blobs import get_blob_path
-from spikemesh.swarm.sync import repair
+from spikemesh.swarm.sync import housekeeping
 from testbed.deltas import Delta
-from testbed.simulator.fixtures import GENESIS, NUM_COORDINATES, RUN_ID, THETA0, make_update, peer_id
+from testbed.simulator.fixtures import NUM_COORDINATES, make_update, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend
 
 pytestmark = pytest.mark.on_disk
@@ -69,74 +66,56 @@ async def test_damaged_tail_delta_is_dropped_at_startup_and_downloaded_again(mes
     damage_file(mesh, 1, find_blob(mesh.nodes[1], "tail delta"))
     await mesh.stop(1)
     assert len((await mesh.join(1, is_connected=False)).ledger.records) == 2
+    await mesh.clock.sleep(1)
     assert mesh.find_events(1, Code.FILE_DAMAGED)
     await mesh.stop(1)
     await mesh.join(1)
     await mesh.settle(3)
 
 
-def lose_sealed_blob(mesh: Mesh, number: int, kind: str) -> None:
-    """Damage a blob, and delete a delta from which the node could recompute it."""
-    node = mesh.nodes[number]
-    damage_file(mesh, number, find_blob(node, kind))
-    node.ledger.store.blobs.delete(find_blob(node, "sealed delta"))
-
-
-@pytest.mark.parametrize("has_moved_on", [False, True], ids=["same manifest", "newer manifest"])
 @pytest.mark.parametrize("kind", ["chunk", "page"])
-async def test_damaged_sealed_state_is_repaired_once_a_peer_is_back(mesh: Mesh, kind: str, has_moved_on: bool) -> None:
+async def test_damaged_sealed_state_ends_the_start_and_deletes_nothing(mesh: Mesh, tmp_path: Path, kind: str) -> None:
     await start_two_nodes(mesh)
-    lose_sealed_blob(mesh, 1, kind)
+    digest = find_blob(mesh.nodes[1], kind)
+    damage_file(mesh, 1, digest)
     await mesh.stop(1)
-    if has_moved_on:
-        await mesh.seal()
-    node = await mesh.join(1, is_connected=False)
-    assert node.ledger.is_damaged and len(node.repair.lost_files) == 1
-    await mesh.connect(1)
-    await mesh.settle(3)
-    assert not node.ledger.is_damaged
+    folder = tmp_path / "node-1"
+    names = {path.name for path in folder.glob("blobs/*/*")}
+    with pytest.raises(StateDamaged, match=digest.hex()):
+        await mesh.join(1)
+    assert {path.name for path in (*folder.glob("blobs/*/*"), *folder.glob("corrupt/*"))} == names
 
 
-async def test_damaged_node_says_that_its_peer_is_too_old(mesh: Mesh) -> None:
+async def test_running_node_downloads_a_tail_delta_that_a_read_has_found_damaged(mesh: Mesh) -> None:
     await start_two_nodes(mesh)
-    lose_sealed_blob(mesh, 1, "chunk")
-    await mesh.stop(1)
-    await mesh.stop(0)
-    outdated = await mesh.join(2)
-    await mesh.join(1)
-    await mesh.clock.sleep(30)
-    events = mesh.find_events(1, Code.PEER_TOO_OLD_TO_REPAIR)
-    assert outdated.id.hex() in [event.fields["peer"] for event in events]
-
-
-async def test_two_damaged_nodes_sign_nothing_and_repair_each_other(mesh: Mesh) -> None:
-    await start_two_nodes(mesh)
-    for number, kind in enumerate(["chunk", "page"]):
-        lose_sealed_blob(mesh, number, kind)
-        await mesh.stop(number)
-    await mesh.join(0)
-    with pytest.raises(ModerationError, match="has no model"):
-        await mesh.seal()
-    await mesh.join(1)
+    ledger = mesh.nodes[1].ledger
+    digest = find_blob(mesh.nodes[1], "tail delta")
+    damage_file(mesh, 1, digest)
+    assert ledger.sums.read_blob(digest) is None
+    await mesh.clock.sleep(2 * housekeeping.PERIOD_S)
+    assert mesh.find_events(1, Code.FILE_DAMAGED) and ledger.sums.read_blob(digest)
     await mesh.settle(3)
 
 
-async def test_lone_node_recomputes_a_chunk_from_its_archive(mesh: Mesh) -> None:
+async def test_lone_node_outlasts_a_damaged_delta_of_its_archive(mesh: Mesh) -> None:
     await start_two_nodes(mesh)
-    damage_file(mesh, 0, find_blob(mesh.nodes[0], "chunk"))
     await mesh.stop(1)
+    digest = find_blob(mesh.nodes[0], "sealed delta")
+    damage_file(mesh, 0, digest)
+    assert mesh.nodes[0].ledger.sums.read_blob(digest) is None
+    await mesh.clock.sleep(2 * housekeeping.PERIOD_S)
     await mesh.stop(0)
     await mesh.join(0)
     await mesh.settle(3, timeout_s=0)
 
 
-@pytest.mark.parametrize("kind", ["chunk", "page", "sealed delta", "tail delta"])
-async def test_running_node_replaces_a_blob_that_nobody_reads(mesh: Mesh, kind: str) -> None:
-    await start_two_nodes(mesh)
-    digest = find_blob(mesh.nodes[1], kind)
-    damage_file(mesh, 1, digest)
-    await mesh.clock.sleep(2 * repair.PERIOD_S)
-    assert mesh.find_events(1, Code.FILE_DAMAGED) and mesh.nodes[1].ledger.sums.read_blob(digest)
+async def test_node_finds_a_small_blob_damaged_when_a_peer_asks_for_it(mesh: Mesh) -> None:
+    node = await mesh.join(0)
+    digest = node.ledger.store.blobs.put(b"a small blob")
+    damage_file(mesh, 0, digest)
+    request = encode_message(GetBlob(hash=digest, offset=0, length=PART_BYTES))
+    assert isinstance(decode_message(await node.handler(peer_id(1), request)), Refusal)
+    assert not node.ledger.store.blobs.has(digest)
 
 
 async def test_damaged_blob_has_no_part_hashes_until_it_is_repaired(mesh: Mesh) -> None:
@@ -151,48 +130,6 @@ async def test_damaged_blob_has_no_part_hashes_until_it_is_repaired(mesh: Mesh) 
     node.ledger.store.blobs.put(blob)
     reply = decode_message(await node.handler(peer_id(1), request))
     assert reply.hashes == (blake3(blob[:PART_BYTES]).digest(),) * 2
-
-
-@pytest.mark.parametrize("has_reset", [False, True], ids=["another sealer", "a reset"])
-@pytest.mark.parametrize("has_copy", [True, False], ids=["with the roster's copy", "without it"])
-async def test_lost_database_is_rebuilt_with_its_decisions_or_not_at_all(
-    mesh: Mesh, tmp_path: Path, has_reset: bool, has_copy: bool
-) -> None:
-    folder = tmp_path / "node-1"
-    records = await start_two_nodes(mesh)
-    await mesh.decide(BanKey(peer_id(7)))
-    await mesh.decide(AddSealer(peer_id(1)))
-    await mesh.settle(3)
-    if has_reset:
-        await mesh.decide(Retract((records[0].id,)))
-    else:
-        await mesh.seal(1)
-    await mesh.publish(1)
-    await mesh.settle(3 if has_reset else 4)
-    before = mesh.nodes[1].ledger.replica
-    await mesh.stop(1)
-    (folder / "node.sqlite").unlink()
-    if has_copy:
-        assert (await mesh.join(1, is_connected=False)).ledger.replica == before
-        return
-    (roster_copy,) = list_copies(before.records).keys() - {before.records.manifest.signed.id, *before.records.tail}
-    get_blob_path(folder / "blobs", roster_copy).unlink()
-    files = set(folder.glob("blobs/*/*"))
-    with Store.open(folder) as store, pytest.raises(StoreCorrupt, match="Nothing was deleted"):
-        Ledger(store, GENESIS, RUN_ID, THETA0)
-    assert set(folder.glob("blobs/*/*")) == files
-
-
-async def test_node_that_lost_both_copies_of_its_manifest_deletes_nothing(mesh: Mesh, tmp_path: Path) -> None:
-    await start_two_nodes(mesh)
-    damage_file(mesh, 0, mesh.nodes[0].ledger.manifest.signed.id)
-    await mesh.stop(0)
-    (tmp_path / "node-0" / "node.sqlite").unlink()
-    with Store.open(tmp_path / "node-0") as store:
-        num_blobs = len(list(store.blobs.hashes()))
-        with pytest.raises(StoreCorrupt, match="Nothing was deleted"):
-            Ledger(store, GENESIS, RUN_ID, THETA0)
-        assert len(list(store.blobs.hashes())) == num_blobs - 1
 
 
 @pytest.mark.parametrize("kind", ["chunk", "sealed delta", "tail delta"])
@@ -229,12 +166,9 @@ async def test_joining_node_gets_an_intact_copy_of_a_damaged_blob(mesh: Mesh, ki
     assert joiner.ledger.sums.read_blob(digest) and joiner.admission.num_rejected == 0
 
 
-@pytest.mark.parametrize("has_damaged_disk", [False, True], ids=["peer is intact", "peer has a damaged chunk"])
-async def test_flipped_bit_in_memory_is_detected_and_corrected(mesh: Mesh, has_damaged_disk: bool) -> None:
+async def test_flipped_bit_in_memory_is_detected_and_corrected(mesh: Mesh) -> None:
     """Both nodes recompute, because neither can tell which one is wrong."""
     await start_two_nodes(mesh)
-    if has_damaged_disk:
-        damage_file(mesh, 0, find_blob(mesh.nodes[0], "chunk"))
     damage_memory(mesh.nodes[1])
     await mesh.publish(1)
     await mesh.settle(4)

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import importlib.util
 import json
 import shutil
 import socket
-import sqlite3
 import subprocess
 import sys
 import time
@@ -22,6 +20,7 @@ from iroh.iroh_ffi import EndpointBuilder, RelayMode
 
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import decode_ticket, encode_ticket
+from spikemesh.swarm.codec.checksum import append_checksum
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.transport import PeerAddress
@@ -146,7 +145,7 @@ def test_a_slow_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 def test_corrupt_folders(doctor: Callable[..., Report], node: RunFolder, tmp_path: Path) -> None:
-    for name, finding, damage in (("genesis.msgpack", "run", b"x"), ("node.sqlite", "folder", b"y" * 5000)):
+    for name, finding, damage in (("genesis.msgpack", "run", b"x"), ("state", "folder", b"y" * 5000)):
         broken = tmp_path / name
         shutil.copytree(node.path, broken)
         shutil.rmtree(broken / "backup")
@@ -157,9 +156,7 @@ def test_corrupt_folders(doctor: Callable[..., Report], node: RunFolder, tmp_pat
 
 @pytest.mark.long
 def test_unsupported_store_format(doctor: Callable[..., Report], node: RunFolder) -> None:
-    with contextlib.closing(sqlite3.connect(node.path / "node.sqlite")) as database:
-        database.execute("DROP TABLE value")
-        database.execute("PRAGMA user_version = 9")
+    (node.path / "state").write_bytes(b"".join(append_checksum([bytes([9])])))
     code, findings = doctor(node.path)
     assert code == 7 and "has format 9" in findings["folder"]["message"] and "too old" in findings["folder"]["message"]
 

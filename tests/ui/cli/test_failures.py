@@ -123,7 +123,7 @@ async def lose_weights(_):
     startup.fetch_if_missing = wait_for_peer
     raise StoreCorrupt("the initial weights are missing")
 
-session.NodeSession.wait_for_repair = lose_weights
+session.NodeSession.report_catching_up = lose_weights
 """
 
 

@@ -244,7 +244,7 @@ def test_bucket_only_run_is_driven_by_sync(tmp_path: Path, text: Path, run: Run)
     (entry,) = admin.log()
     assert admin.rollback(entry.id).is_delivered
     assert guest.sync().num_updates == 0
-    logs = [*tmp_path.glob("*/*.json*"), *tmp_path.glob("*/config.toml"), *tmp_path.glob("*/node.sqlite")]
+    logs = [*tmp_path.glob("*/*.json*"), *tmp_path.glob("*/config.toml"), *tmp_path.glob("*/state")]
     assert_no_secrets(RunFolder(admin.path), *logs, *filter(Path.is_file, bucket.rglob("*")))
 
 

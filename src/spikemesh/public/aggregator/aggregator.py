@@ -83,7 +83,8 @@ class Aggregator:
         return is_ready and self._can_publish()
 
     def _can_publish(self) -> bool:
-        return self._context.is_sealer and not self._context.ledger.is_full
+        context = self._context
+        return context.has_started.is_set() and context.is_sealer and not context.ledger.is_full
 
     async def run(self) -> None:
         """Collect and close cohorts until canceled. Call `close_cohort` afterward, to publish the last one."""

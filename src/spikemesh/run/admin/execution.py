@@ -19,6 +19,7 @@ from spikemesh.run.costs.consent import accept_costs
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore.file import open_sum, read_point_buffers, read_point_records
 from spikemesh.run.restore.points import FOLDER_NAME
+from spikemesh.run.restore.set_aside import describe_catching_up
 from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import PeerInfo
 from spikemesh.swarm.codec.ticket import MAX_TICKET_PEERS
@@ -28,7 +29,6 @@ from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.ledger.pins import SumCheck
 from spikemesh.swarm.node import EXCHANGE_TIMEOUT_S, PATIENT_GRACE_S, Node
 from spikemesh.swarm.roles.admin import Admin, Change
-from spikemesh.swarm.roles.sealer import refuse_if_damaged
 from spikemesh.swarm.sync.catch_up import MIN_MERGED_PER_S
 from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.utils.coordinates import CHUNK_COORDINATES
@@ -102,6 +102,9 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
     """
     if (command.is_decision or command.precedes_decision) and node.admin is None:
         raise ModerationError("the running node found no admin key when it started. Restart it, and try again.")
+    if folder.is_catching_up:
+        notice = describe_catching_up(folder)
+        raise ModerationError(f"nothing was changed, because {notice.text}.", hint=notice.hint)
 
     timeout_s = SYNC_TIMEOUT_S if command.should_seal else URGENT_SYNC_TIMEOUT_S
     async with give_up_after(timeout_s) as peer_timeout:
@@ -111,7 +114,6 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
     # The buckets have their own limit, so that a peer cannot keep the command from reading them.
     async with give_up_after(timeout_s) as bucket_timeout:
         await _sync_with_buckets(node)
-    refuse_if_damaged(node.ledger)
 
     lacks_manifest = node.catch_up.highest_offered > node.ledger.records.rank
     is_behind = peer_timeout.expired() or bucket_timeout.expired() or lacks_manifest

@@ -28,7 +28,6 @@ POLLS_PER_PROGRESS_UPDATE = 120
 SUMMARIES = frozenset(
     {
         Code.BUCKET_UNREACHABLE,
-        Code.FILES_LOST,
         Code.NO_PEERS_REACHABLE,
         Code.PEERS_DIVERGED,
         Code.AGGREGATION_PAUSED,

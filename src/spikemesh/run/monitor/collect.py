@@ -90,7 +90,6 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_banned_tokens=records.num_banned_tokens,
         learning_rate=roster.settings.learning_rate,
         changes=list_changes(roster),
-        hold=node.ledger.hold,
         budget_tokens=records.budget_tokens,
         num_averaged=sum(tally.num_averaged for tally in tallies) + sum(0 < share < FULL_SHARE for share in shares),
         validation_curve=describe_curve(records.curve),
@@ -120,7 +119,6 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         reversible_since_s=_find_reversible_since_s(node.ledger),
         signers_missing_deltas=tuple(key.hex() for key in islice(waiting_for, MAX_MISSING_SIGNERS)),
         retracted_updates=() if own_tally is None else tuple(update.hex() for update in own_tally.retracted),
-        lost_files=node.repair.lost_files,
         buckets=tuple(map(_describe_bucket, node.buckets)),
         **node.extension.statistics(),
     )

@@ -158,14 +158,6 @@ def _suggest_model_use(stats: NodeStatistics, folder: Path) -> str:
 
 
 def _iter_own_problems(stats: NodeStatistics, *, is_running: bool) -> Iterator[Notice]:
-    if stats.lost_files:
-        yield Notice.error(
-            Code.FILES_LOST,
-            "some of this node's files are damaged, and no peer or bucket has delivered them yet",
-            hint="Run this node together with a node that is up to date, or restore these from a backup: "
-            + ", ".join(stats.lost_files),
-            paths=stats.lost_files,
-        )
     if stats.hold is not None:  # The node falls behind on purpose, which would look like several other problems.
         yield stats.hold
     elif is_running:  # What a stopped node has last seen of its disk and its peers is out of date.

@@ -124,19 +124,20 @@ class SealingMonitor:
                 self._last_sign_s = signs_s[key]
                 self._num_unanswered = 0
 
-        # Restart the timers of whatever the node is not waiting for.
+        # Restart the timers of whatever the node is not waiting for. Until it has started, its state may be partial.
+        has_started = self._node.context.has_started.is_set()
         if has_new_manifest:
             self._start_measuring_tail()
         if has_new_manifest or not is_seal_due(ledger):
             self._due_since_s = now_s
-        if ledger.is_damaged or records.roster.highest_reset <= records.manifest.body.reset:
+        if not has_started or records.roster.highest_reset <= records.manifest.body.reset:
             self._pending_since_s = now_s
 
-        # Audit again only if the decisions or the manifest have changed. A damaged node's empty state says nothing.
+        # Audit again only if the decisions or the manifest have changed.
         version = (records.roster.digest, records.manifest.signed.id)
-        if version != self._audited and not ledger.is_damaged:
+        if version != self._audited and has_started:
             self._audited = version
-            with contextlib.suppress(BlobMissing, StoreCorrupt):  # `Repair` reports the lost file.
+            with contextlib.suppress(BlobMissing, StoreCorrupt):  # `Housekeeping` reports the lost file.
                 self._findings = tuple(islice(audit(records), MAX_FINDINGS))
 
     def statistics(self) -> SealingStatistics:

@@ -353,8 +353,6 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The signers of updates that are not applied yet, because their deltas are unavailable."""
     retracted_updates: tuple[str, ...] = ()
     """This node's newest updates that the admin has retracted, each as its record id in hex."""
-    lost_files: tuple[str, ...] = ()
-    """The paths of the first few blobs that are missing or damaged, and that the node has not replaced yet."""
     buckets: tuple[BucketStatistics, ...] = ()
     worker: WorkerStatistics | None = None
     dataset: DatasetStatistics | None = None

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from spikemesh.errors import StoreCorrupt, StoreError, TicketError
 from spikemesh.notices import Code, Notice
+from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.restore.file import compute_max_sum_bytes, verify_point, write_point
 from spikemesh.run.restore.points import (
@@ -105,8 +106,18 @@ class RestoreKeeper:
             except StoreError as error:
                 self._report("save a restore point", error.problem)
 
+    def pin_current_model(self) -> None:
+        """Save the model from memory, because its files are damaged."""
+        with self._lock:
+            self._pin(self._ledger.replica)
+
+    def _is_worth_saving(self, replica: Replica) -> bool:
+        # What a damaged node has regained so far must not push out the points from before the damage.
+        is_partial = RunFolder(self._folder).is_catching_up
+        return bool(self._budget.max_points and replica.records.num_visible) and not is_partial
+
     def _is_due(self, replica: Replica) -> bool:
-        if not self._budget.max_points or not replica.records.num_visible:
+        if not self._is_worth_saving(replica):
             return False
         rotating = [point for point in list_points(self._folder) if not point.is_pinned]
         if not rotating:
@@ -180,7 +191,7 @@ class RestoreKeeper:
         self._context.events.emit(event)
 
     def _pin(self, old: Replica) -> None:
-        if not self._budget.max_points or not old.records.num_visible:
+        if not self._is_worth_saving(old):
             return
         pins = list_pins(self._folder)
         if self._ledger.sum_check.wrong is not None and len(pins) >= MAX_PINS:

@@ -164,13 +164,6 @@ class PageIndex:
             raise StoreCorrupt("the index of the history points beyond the end of a page")
         return locations
 
-    def verify_page(self, page: BlobRef) -> bool:
-        """Return whether the table has all keys of a page. If it does not, rebuild it."""
-        if all(location in self.find(key) for key, location in self._list_locations(page)):
-            return True
-        self._rebuild()
-        return False
-
     def _cover(self, pages: Sequence[BlobRef]) -> None:
         """Make `find` search these pages too."""
         if self._is_lazy:

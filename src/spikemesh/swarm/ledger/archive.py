@@ -13,11 +13,11 @@ are left behind as a result.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable
-from itertools import islice, takewhile
+from collections.abc import Collection, Iterable
+from itertools import takewhile
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.swarm.crdt import Manifest, Update
+from spikemesh.swarm.crdt import Manifest
 from spikemesh.swarm.crdt.history import PAGE_RECORDS
 from spikemesh.swarm.crdt.tallies import Entry
 from spikemesh.swarm.ledger.store_protocol import BlobStorage
@@ -49,10 +49,8 @@ class Archive:
         """Have the next `update` delete these blobs, unless they are needed."""
         self._candidates.update(digests)
 
-    def update(
-        self, manifest: Manifest, budget_bytes: int, required: Collection[bytes], remove: Callable[[bytes], None]
-    ) -> None:
-        """Follow a change of the ledger, and `remove` the candidates that are neither `required` nor in the archive."""
+    def update(self, manifest: Manifest, budget_bytes: int, required: Collection[bytes]) -> None:
+        """Follow a change of the ledger, and delete the candidates that are neither `required` nor in the archive."""
         start = _find_start(manifest, budget_bytes)
 
         # Two kinds of deltas become candidates: those that are now too old, and those after the position at which the
@@ -74,7 +72,7 @@ class Archive:
         # A history can list one delta several times, so a delta goes only if all its positions are before the archive.
         for digest in sorted(self._candidates.difference(required)):
             if all(position < start for position in manifest.history.find_delta(digest)):
-                remove(digest)
+                self._blobs.delete(digest)
         self._candidates = set(required)  # The next change may make any of these unnecessary.
 
     def _find_complete_from(self, new: Manifest, new_start: int) -> int:
@@ -112,19 +110,6 @@ class Archive:
         lowest = max(self.start, self.complete_from - limit)
         with contextlib.suppress(BlobMissing, StoreCorrupt):
             self.complete_from = self._walk_back(self._manifest, lowest, self.complete_from)
-
-    def find_lost(self, limit: int) -> list[Update]:
-        """Return those of the newest `limit` updates whose deltas were stored, and have disappeared.
-
-        This raises `complete_from` above them, so each is returned only once.
-        """
-        lost = []
-        with contextlib.suppress(BlobMissing, StoreCorrupt):
-            for entry in islice(self._manifest.iter_backward(self.complete_from), limit):
-                if self._lacks_delta(entry):
-                    lost.append(entry.record.body)
-                    self.complete_from = max(self.complete_from, entry.position + 1)
-        return lost
 
     def find_strays(self, required: Collection[bytes]) -> set[bytes]:
         """Return the stored blobs that are neither `required` nor in the archive.

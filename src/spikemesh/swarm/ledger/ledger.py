@@ -4,31 +4,29 @@ In memory, the state is a `Replica`: the admin's decisions (the *roster*), the c
 not sealed yet (the *tail*), and the sum of all updates that count. The first three form a `RecordSet`. See
 docs/design/membership.md.
 
-On disk, a database holds the record set. Everything large is a *blob*, a file that is named by its hash: the deltas,
-and the manifest's history (in *pages*), its sum (in *chunks*) and its *buffers* (tensors that are averaged instead of
-summed). The sum that includes the tail is not stored, and is computed again at startup. As far as the disk budget
-allows, the newest sealed deltas are kept too, as the *archive* with which the admin can undo updates.
+On disk, the state file holds the record set. Everything large is a blob: the deltas, and the manifest's pages, chunks
+and buffers. The sum that includes the tail is not stored, and is computed again at startup. As far as the disk budget
+allows, the newest sealed deltas are kept too, as the archive with which the admin can undo updates.
 
 Every change takes the same four steps, so that a crash leaves either the old state or the new one:
 
 1. Store the new blobs. They have no effect while nothing refers to them.
-2. Write the database, in one transaction.
+2. Replace the state file.
 3. Replace the replica. Peers see only the replica, so they never learn of anything that a crash could still undo.
 4. Delete the blobs that are no longer needed.
 
-The content of the database is stored as blobs too, from which `recovery` rebuilds a lost database. See
-docs/design/store.md.
+See docs/design/store.md.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
+from pathlib import Path
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.notices import Notice
-from spikemesh.swarm.codec import max_delta_bytes
+from spikemesh.swarm.codec import decode_manifest, max_delta_bytes
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes, encode_roster
 from spikemesh.swarm.codec.pages import PageIndex
 from spikemesh.swarm.crdt import (
@@ -49,14 +47,15 @@ from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.swarm.crdt.tallies import count_delta_bytes
 from spikemesh.swarm.ledger.archive import Archive
 from spikemesh.swarm.ledger.chunks import WeightsView
-from spikemesh.swarm.ledger.database_state import TALLIES_KEY, SavedLedger, encode_tallies, encode_totals
 from spikemesh.swarm.ledger.pending_manifest import Staging
-from spikemesh.swarm.ledger.pins import Review, SumCheck, review_change
+from spikemesh.swarm.ledger.pins import Review, review_change
 from spikemesh.swarm.ledger.recent_replicas import RecentReplicas
-from spikemesh.swarm.ledger.recovery import has_history, list_copies, list_required, rebuild_blobs, rebuild_database
-from spikemesh.swarm.ledger.store_protocol import MANIFEST_KEY, ROSTER_KEY, RUN_KEY, NodeStorage
+from spikemesh.swarm.ledger.saved import SavedLedger, encode_totals
+from spikemesh.swarm.ledger.store_protocol import MANIFEST_KEY, ROSTER_KEY, NodeStorage
 from spikemesh.swarm.ledger.sums import StoredSums
+from spikemesh.swarm.store import get_blob_path
 from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.files.os_errors import make_damage_error
 from spikemesh.utils.files.scratch import Blob
 
 BUDGET_BYTES = 4 << 30
@@ -68,14 +67,11 @@ MIN_BUDGET_DELTAS = 16
 MAX_BLOBS_AT_START = 16_384
 """A starting node cleans up its store only if that has at most this many blobs, so that it starts quickly.
 
-`Repair` cleans up a larger store while the node runs.
+`Housekeeping` cleans up a larger store while the node runs.
 """
 
-NUM_WATCHED_DELTAS = 1024
-"""A node reports and replaces a lost delta of the archive only if it is among this many newest ones.
-
-The archive can hold a million deltas, which are too many to look for in every check.
-"""
+NUM_COUNTED_AT_START = 1024
+"""A starting node with a larger store looks for only this many of the archive's newest deltas."""
 
 
 class Ledger:
@@ -83,9 +79,8 @@ class Ledger:
 
     It is not thread-safe. A running node changes it only through `Admission`, which holds a lock.
 
-    Lost files have one of two effects. If the delta of an update in the tail is lost, the record stays in the database,
-    but is left out of the replica until a peer sends both again. If a chunk or the last page of the history is lost and
-    cannot be rebuilt, there is no model to load, and the ledger `is_damaged`.
+    If the delta of an update in the tail is lost, the update is dropped until a peer sends it again. A lost delta of
+    the archive counts as pruned. The ledger cannot do without a blob of its manifest.
 
     Args:
         store: The node's storage.
@@ -100,10 +95,9 @@ class Ledger:
             return.
         sum_check: Which of the signed sums this node could not verify, or has found to be wrong.
         staging: Protects the blobs of a manifest that is still being downloaded from deletion.
-        lost_at_start: The blobs that were missing or damaged at startup, including those that have been replaced since.
 
     Raises:
-        StoreCorrupt: A row of the database is damaged, or both copies of the manifest are lost.
+        StateDamaged: The model cannot be loaded, because a blob of the manifest is lost.
     """
 
     def __init__(
@@ -127,42 +121,29 @@ class Ledger:
         self.hold: Notice | None = None
         """Why the node takes only decisions for now, and neither records nor manifests. Normally it is None."""
         self.recent_replicas = RecentReplicas()
-        self._has_initial_weights = store.blobs.has(genesis.init_hash)  # A simulated node has none.
+        self._lost_deltas: list[bytes] = []
+        """The hashes of the tail's deltas that were found to be lost since the last `check_blobs`."""
 
-        # Read the database. If it has no run id, the node is new or has lost its database.
-        if store.get_value(RUN_KEY) is None:
-            rebuild_database(store, genesis, run_id)
-        saved = SavedLedger.read(store)
-        self.stored_records = saved.recover_records(genesis, run_id, self.index)
-        """The record set that the database holds. It differs from `records` only after files were lost.
-
-        Its tail includes the records whose deltas are lost, and its history is empty if a page is lost.
-        """
-        # A rebuilt database lacks the history's running totals (tallies). Computing them has read the whole history, so
-        # save them for the next start.
-        if not saved.tallies and self.stored_records.manifest.history:
-            store.set_value(TALLIES_KEY, encode_tallies(self.stored_records.manifest))
-        self.sum_check = saved.decode_sum_check(self.stored_records.manifest)
+        saved = SavedLedger.read(store.get_value, store.records())
+        self.sum_check = saved.decode_sum_check()
+        try:
+            manifest = saved.decode_manifest(genesis, run_id, self.index)
+            self.replica: Replica = self._load_replica(saved.decode_records(genesis, run_id, manifest))
+        except (BlobMissing, StoreCorrupt):
+            self._require_blobs(decode_manifest(saved.manifest, genesis, run_id=run_id))
+            raise
+        self.recent_replicas.add(self.replica)
         self.staging = Staging(store, genesis, run_id, self.index)
-        self.staging.drop_up_to(self.stored_records.rank)
-
-        # Start with an empty replica, which stays in place if the model cannot be loaded.
-        empty = RecordSet(self.stored_records.roster, Manifest.initial(genesis, run_id))
-        self.replica: Replica = Replica(empty, self.sums.open_sealed(empty.manifest))
-        self.archive = Archive(store.blobs, empty.manifest)
-        self.is_damaged = True
-        """Whether the model could not be loaded at startup. `replica` is then empty, like that of a new node.
-
-        A damaged ledger takes no records, and deletes nothing, because its blobs may be the last copies. It recovers by
-        adopting its own manifest again, or a newer one, which downloads what is missing.
-        """
-        self.lost_at_start = self._load_replica()
+        self.archive = Archive(store.blobs, self.manifest)
 
         # Delete the blobs that the disk budget has no room for, and those that a crash has left behind.
-        self._start_archive()
+        self.collect_garbage()
+        self.archive.count_further_back(NUM_COUNTED_AT_START)
         first_blobs = list(islice(store.blobs.hashes(), MAX_BLOBS_AT_START + 1))
         if len(first_blobs) <= MAX_BLOBS_AT_START:
-            self._remove_strays(store.blobs.delete)
+            self.staging.find_stored_deltas(self.manifest)  # The deltas of an interrupted download are no strays.
+            self.collect_garbage(self.find_strays())
+            self.archive.count_further_back(MAX_BLOBS_AT_START)
 
     @property
     def records(self) -> RecordSet:
@@ -178,9 +159,9 @@ class Ledger:
 
     @property
     def is_full(self) -> bool:
-        """Whether the ledger takes no records: it is on hold or damaged, or a delta could exceed the disk budget."""
+        """Whether the ledger takes no records: it is on hold, or a delta could exceed the disk budget."""
         lacks_space = self.records.tail_bytes + self.max_delta_bytes > self.budget_bytes
-        return self.hold is not None or self.is_damaged or lacks_space
+        return self.hold is not None or lacks_space
 
     def materialize(self, accumulator: Accumulator) -> WeightsView:
         """Return the initial weights plus `accumulator`. Each slice is computed when it is read."""
@@ -200,34 +181,32 @@ class Ledger:
         """
         accepted = {record.id: record for record in records if self.records.accepts(record)}
         new = list(accepted.values())
-        if not new or self.is_damaged:
+        if not new:
             return []
 
-        # Each record is also stored as a blob, so that it survives the loss of the database.
         for record in new:
             self.store.blobs.put_verified(record.body.delta_hash, deltas[record.body.delta_hash])
-            self.store.blobs.put_verified(record.id, record.wire)
 
-        # Adding up a large model can fail on a full disk. Doing it first keeps the database and the replica in step.
+        # Adding up a large model can fail on a full disk. Doing it first keeps the disk and the replica in step.
         replica = self.sums.extend_replica(self.replica, new, deltas)
         self.store.add_records(record.wire for record in new)
-        self.stored_records = RecordSet(self.roster, self.manifest, {**self.stored_records.tail, **accepted})
         self._set_replica(replica)
         self.collect_garbage()  # The tail has grown, which leaves less of the disk budget for the archive.
         return new
 
     def recompute(self) -> bool:
-        """Rebuild the accumulator and the buffers from the stored blobs. Return whether that changed them."""
+        """Rebuild the accumulator and the buffers from the stored blobs. Return whether that changed them.
+
+        Raises:
+            StateDamaged: A blob of the manifest is lost.
+        """
         old = self.replica
         self.recent_replicas = RecentReplicas()  # Their digests may be wrong too.
         try:
-            rebuilt = self.sums.build_replica(old.records)
+            self._set_replica(self._load_replica(old.records))
         except (BlobMissing, StoreCorrupt):
-            # A stored blob is damaged, so the sum in memory may be the intact one. Try to write the blobs from it.
-            self.seal(self.manifest)
-            self.seal_buffers(self.manifest)
-            rebuilt = self.sums.build_replica(old.records)
-        self._set_replica(rebuilt)
+            self._require_blobs(self.manifest.signed)
+            raise
         return self.replica.digest != old.digest
 
     # --- Decisions and manifests
@@ -239,19 +218,13 @@ class Ledger:
             InvalidData: The roster would become too large. Nothing is changed.
         """
         records = self._with_decisions(decisions)
-        if records is self.stored_records:
-            return
-        if self.is_damaged:
-            # There is no model to update, but the node needs the decisions to verify the manifest that will repair it.
-            self._save(records, {})
-            self.replica = Replica(RecordSet(records.roster, self.manifest), self.replica.accumulator)
-        else:
+        if records is not self.records:
             self._switch_to(records)
 
     def _with_decisions(self, decisions: Iterable[Decision]) -> RecordSet:
-        """Return the stored record set with these decisions. Nothing is saved yet."""
-        records = self.stored_records.with_decisions(decisions)
-        if records is not self.stored_records and count_roster_bytes(records.roster) > MAX_ROSTER_BYTES:
+        """Return the record set with these decisions. Nothing is saved yet."""
+        records = self.records.with_decisions(decisions)
+        if records is not self.records and count_roster_bytes(records.roster) > MAX_ROSTER_BYTES:
             raise InvalidData(f"the admin's decisions would exceed the limit of {MAX_ROSTER_BYTES} bytes")
         return records
 
@@ -268,12 +241,9 @@ class Ledger:
     def can_adopt(self, signed: SignedManifest) -> bool:
         """Return whether a manifest would replace the replica.
 
-        It must outrank the stored manifest, and not be *void*, which means signed by a sealer after its removal. The
-        exception is that a damaged ledger repairs itself by adopting the stored manifest again.
+        It must outrank the current manifest, and not be *void*, which means signed by a sealer after its removal.
         """
-        if self.is_damaged and signed.id == self.stored_records.manifest.signed.id:
-            return True
-        return self.hold is None and signed.rank > self.stored_records.rank and not self.roster.is_void(signed.body)
+        return self.hold is None and signed.rank > self.records.rank and not self.roster.is_void(signed.body)
 
     def seal(self, manifest: Manifest) -> tuple[BlobRef, ...]:
         """Store and return the chunks of the sum that `manifest` seals. Raise `BlobMissing` if a delta is missing."""
@@ -318,13 +288,7 @@ class Ledger:
                 self.store.blobs.put_verified(page.hash, pack_records(manifest.history.get_page(number)))
         manifest = Manifest(manifest.signed, self.index.open_history(manifest.body))
 
-        if has_history(old.manifest) and manifest.signed.id != old.manifest.signed.id:
-            # Normally, the totals and the tail follow from the difference between the two manifests.
-            records = old.with_manifest(manifest.with_tallies_from(old.manifest), self.store.blobs.has)
-        else:
-            # A damaged ledger has lost its old history, or adopts its own manifest again, so it has no difference.
-            records = RecordSet(old.roster, manifest).insert(old.tail.values())
-        self._switch_to(records)
+        self._switch_to(old.with_manifest(manifest.with_tallies_from(old.manifest), self.store.blobs.has))
         return True
 
     def _switch_to(self, records: RecordSet) -> None:
@@ -342,95 +306,56 @@ class Ledger:
 
         # Check the new sum, and give the node a chance to save its old model as a restore point.
         review = review_change(old, replica, self.sum_check, self.store.blobs.has, self.sums.load_delta)
-        if self.is_damaged:  # The old replica is empty, so it neither confirms the new one nor is worth keeping.
-            review = Review(SumCheck(wrong=self.sum_check.wrong, num_unchecked=len(records.manifest.history)))
-        else:
-            self.before_change(old, review)
+        self.before_change(old, review)
 
-        self._save(records, encode_totals(records.manifest, review.sum_check))
-        self.sum_check = review.sum_check
-        self._set_replica(replica)
-
-        if self.is_damaged:
-            self.is_damaged = False
-            self._start_archive()
-            # The old model could not be saved as a restore point, so move its blobs aside instead of deleting them.
-            self._remove_strays(self.store.blobs.set_aside)
-        else:
-            self.collect_garbage()
-
-    def _save(self, records: RecordSet, totals: Mapping[str, bytes]) -> None:
-        """Write a record set to the database, together with the further values in `totals`."""
-        # The copies in blobs come first, so that the database never holds anything that could not be rebuilt. A damaged
-        # ledger writes them all, because it may have lost some.
-        known = list_copies(self.stored_records)
-        for digest, data in list_copies(records).items():
-            if digest not in known or self.is_damaged:
-                self.store.blobs.put_verified(digest, data)
-        values = {MANIFEST_KEY: records.manifest.signed.wire, **totals}
-        if records.roster is not self.stored_records.roster:
+        values = {MANIFEST_KEY: records.manifest.signed.wire, **encode_totals(records.manifest, review.sum_check)}
+        if records.roster is not self.roster:
             values[ROSTER_KEY] = encode_roster(records.roster)
         self.store.replace_records((record.wire for record in records.tail.values()), values)
-        self.stored_records = records
+        self.sum_check = review.sum_check
+        self._set_replica(replica)
+        self.collect_garbage()
 
-    # --- Loading and repairing
+    # --- Lost blobs
 
-    def _load_replica(self) -> Mapping[bytes, int]:
-        """Compute the replica, after rebuilding lost blobs if necessary. Return the sizes of the lost ones, by hash."""
-        self._try_loading()
+    def check_blobs(self) -> list[bytes]:
+        """Drop the tail's updates whose deltas are lost, and return the hashes of those lost since the last call.
 
-        # Reading a damaged blob moves it out of the store, where `repair` then misses it. So read what loading has not:
-        # the copies of the database and, if loading has stopped at the first damaged blob, the manifest's other blobs.
-        unread = list(list_copies(self.stored_records))
-        if self.is_damaged:
-            unread += self.stored_records.manifest.signed.blobs
-        for digest in unread:
-            self.sums.read_blob(digest)
-
-        lost = self.repair()
-        if self.is_damaged:
-            self._try_loading()
+        Raises:
+            StateDamaged: A blob of the manifest is lost.
+        """
+        self._require_blobs(self.manifest.signed)
+        if not all(self.store.blobs.has(record.body.delta_hash) for record in self.records.tail.values()):
+            self.recompute()
+        lost = self._lost_deltas
+        self._lost_deltas = []
         return lost
 
-    def _try_loading(self) -> None:
-        if has_history(self.stored_records.manifest):
-            with contextlib.suppress(BlobMissing, StoreCorrupt):
-                self._set_replica(self.sums.build_replica(self.stored_records))
-                self.is_damaged = False
+    def name_blob(self, digest: bytes) -> str:
+        """Return a blob's path, for messages."""
+        folder = self.store.folder
+        return digest.hex() if folder is None else str(get_blob_path(folder / "blobs", digest))
 
-    def repair(self) -> Mapping[bytes, int]:
-        """Find the blobs that should be stored but are not, and rebuild as many as possible without a download.
+    def _require_blobs(self, signed: SignedManifest) -> None:
+        for digest in signed.blobs:
+            if not self.store.blobs.has(digest):
+                raise make_damage_error(self.store.folder or Path(), self.name_blob(digest))
 
-        Returns:
-            The size of each lost blob by hash, including those that have just been rebuilt.
-        """
-        blobs = self.store.blobs
-        required = list_required(self.stored_records)
-        if self._has_initial_weights:
-            required[self.genesis.init_hash] = self.genesis.init_bytes
-        lost = {digest: num_bytes for digest, num_bytes in required.items() if not blobs.has(digest)}
-        if lost:
-            rebuild_blobs(blobs, self.stored_records, lost, self.seal, self.seal_buffers)
-        archived = {body.delta_hash: body.delta_bytes for body in self.archive.find_lost(NUM_WATCHED_DELTAS)}
-        return lost | archived
-
-    def restore_blob(self, digest: bytes, blob: Blob) -> None:
-        """Store the download of a blob that `repair` has reported as lost."""
-        self.store.blobs.put_verified(digest, blob)
-        self.collect_garbage([digest])  # It may have become unnecessary during the download.
-        self.archive.count_further_back(NUM_WATCHED_DELTAS)  # It may have closed a gap in the archive.
+    def _load_replica(self, records: RecordSet) -> Replica:
+        replica = self.sums.build_replica(records)
+        for record in records.tail.values():
+            if record.id not in replica.records.tail:
+                self._lost_deltas.append(record.body.delta_hash)
+        return replica
 
     # --- Freeing space
 
-    def collect_garbage(self, candidates: Iterable[bytes] = (), remove: Callable[[bytes], None] | None = None) -> None:
+    def collect_garbage(self, candidates: Iterable[bytes] = ()) -> None:
         """Delete the blobs that the last change has made unnecessary.
 
         Args:
             candidates: The hashes of further blobs to delete unless they are needed.
-            remove: Called with each hash, instead of deleting the blob.
         """
-        if self.is_damaged:
-            return
         self.staging.drop_up_to(self.records.rank)
 
         # The disk budget goes first to the tail, then to the deltas of a manifest that is being downloaded. The archive
@@ -443,7 +368,7 @@ class Ledger:
         required.update(self.staging.list_blobs())
         self.index.forget_other_pages(required)
         self.archive.consider_deleting(candidates)
-        self.archive.update(self.manifest, free_bytes, required, remove or self.store.blobs.delete)
+        self.archive.update(self.manifest, free_bytes, required)
 
     def find_strays(self) -> set[bytes]:
         """Return the *strays*, which are blobs that nothing refers to, as candidates for `collect_garbage`.
@@ -454,17 +379,6 @@ class Ledger:
 
     def _list_kept(self) -> set[bytes]:
         """Return the blobs to keep, besides those of the archive and of a download."""
-        return {self.genesis.init_hash, *list_required(self.stored_records)}
-
-    def _start_archive(self) -> None:
-        """Create the archive of the current manifest, and look for its newest deltas."""
-        self.archive = Archive(self.store.blobs, self.manifest)
-        self.collect_garbage()
-        self.archive.count_further_back(NUM_WATCHED_DELTAS)
-
-    def _remove_strays(self, remove: Callable[[bytes], None]) -> None:
-        if self.is_damaged:
-            return
-        self.staging.find_stored_deltas(self.manifest)  # The deltas of an interrupted download are no strays.
-        self.collect_garbage(self.find_strays(), remove)
-        self.archive.count_further_back(MAX_BLOBS_AT_START)
+        kept = {self.genesis.init_hash, *self.manifest.signed.blobs}
+        kept.update(record.body.delta_hash for record in self.records.tail.values())
+        return kept

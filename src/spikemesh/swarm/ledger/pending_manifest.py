@@ -26,7 +26,7 @@ class Staging:
     """The downloads that belong to no adopted manifest yet. Like the ledger, it is changed under `Admission`'s lock.
 
     Attributes:
-        manifest: The *staged* manifest, whose chunks are being downloaded. It is saved in the database, so that the
+        manifest: The *staged* manifest, whose chunks are being downloaded. It is saved in the state file, so that the
             download resumes after a restart.
         incoming: The manifest that is about to be staged. The blobs of both are protected, because the node first
             downloads the pages of `incoming`, and then computes its chunks from those of `manifest` if it can.

@@ -18,9 +18,6 @@ MANIFEST_KEY = "manifest"
 ROSTER_KEY = "roster"
 """The key of the admin's decisions, encoded."""
 
-RUN_KEY = "run"
-"""The key of the run's id. A database without it is new, and says nothing about which blobs are needed."""
-
 
 class BlobStorage(Protocol):
     """Blobs, each stored under its BLAKE3 hash (`digest`).
@@ -44,9 +41,6 @@ class BlobStorage(Protocol):
     def hashes(self) -> Iterator[bytes]: ...
     def delete(self, digest: bytes) -> None:
         """Delete a blob, if it is stored."""
-
-    def set_aside(self, digest: bytes) -> None:
-        """Remove a blob from the store, but keep its file where the user can still find it."""
 
 
 class NodeStorage(Protocol):

@@ -124,7 +124,7 @@ class StoredSums:
 
         try:
             return replica.insert(records, load, self.buffers.loader)
-        except (BlobMissing, StoreCorrupt):  # The older delta is lost, so leave its record out until it is repaired.
+        except (BlobMissing, StoreCorrupt):  # The older delta is lost, so drop its record until it arrives again.
             return self.build_replica(replica.records.insert(records))
 
     def build_replica(self, records: RecordSet, known: Accumulator | None = None) -> Replica:

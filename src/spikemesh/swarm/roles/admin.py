@@ -19,7 +19,7 @@ from spikemesh.swarm.crdt.moderation import Action, AddInvite, Draft, Steer, dec
 from spikemesh.swarm.crdt.sealing import HasDelta
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.pins import SumCheck
-from spikemesh.swarm.roles.sealer import refuse_if_damaged, sign_draft
+from spikemesh.swarm.roles.sealer import sign_draft
 from spikemesh.swarm.sync.backend import NodeContext
 
 
@@ -54,7 +54,6 @@ class Admin:
 
     def _apply(self, action: Action | None, earlier: Replica | None, force: bool) -> Change:
         ledger = self._ledger
-        refuse_if_damaged(ledger)
         before = ledger.records
         try:
             draft = make_draft(before, action, None if earlier is None else earlier.records, ledger.store.blobs.has)

@@ -26,7 +26,6 @@ from spikemesh.swarm.crdt.sealing import make_manifest, seal
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS, Ledger
 from spikemesh.swarm.sync.backend import NodeContext
-from spikemesh.swarm.sync.repair import make_damage_error
 
 SEAL_DELTAS = MIN_BUDGET_DELTAS // 2
 """The tail is sealed once it is larger than this many deltas of the maximum size.
@@ -111,7 +110,6 @@ class Sealer:
 
     def _seal(self) -> bool:
         ledger = self._ledger
-        refuse_if_damaged(ledger)
         records = ledger.records
         if not self._context.is_sealer or not (records.tail or _has_void_manifest(records) or self._has_new_points()):
             return False
@@ -237,10 +235,3 @@ def _cut_curve(ledger: Ledger, draft: Manifest) -> Curve:
         return result.curve
     # After a retraction or a partition, a point with exactly the remaining tokens may be about another model.
     return tuple(point for point in result.curve if point.num_tokens < result.num_merged_tokens)
-
-
-def refuse_if_damaged(ledger: Ledger) -> None:
-    """Raise `ModerationError` if the node could not load its model. Sealing its empty state would erase the run."""
-    if ledger.is_damaged:
-        error = make_damage_error(ledger)
-        raise ModerationError(error.problem, hint=error.hint)

@@ -155,12 +155,6 @@ class BlobStore:
             self._scan(path.parent)
             self._remove(path)
 
-    def set_aside(self, digest: bytes) -> None:
-        """Move a blob to `corrupt_folder` instead of deleting it, so that the user can still recover it."""
-        path = self._path(digest)
-        with os_errors("moving", path), self._lock, contextlib.suppress(FileNotFoundError):
-            self._set_aside(path)
-
     def hashes(self) -> Iterator[bytes]:
         """Yield the hashes of all blobs in ascending order. Concurrent changes may or may not be included."""
         for subfolder in sorted(self._subfolders.copy()):

@@ -5,8 +5,8 @@ memory. The history is stored as *pages* of 256 records. The table `entry` maps 
 record's id or from its delta's hash, to the page (named by the start of its hash) and the record's offset on that page.
 The table `page` lists the pages that have been indexed.
 
-`codec.pages.PageIndex` fills and searches this file, and can rebuild it from the pages. Unlike the node's database, the
-file is therefore neither synced after each write nor verified at startup.
+`codec.pages.PageIndex` fills and searches this file, and can rebuild it from the pages. The file is therefore
+neither synced after each write nor verified at startup.
 """
 
 from __future__ import annotations

@@ -8,5 +8,5 @@ Backends hand what they receive to these modules:
     admission: Validates records and adds them to the ledger.
     catch_up: Adopts newer manifests.
     downloader, multipart: Download the blobs that records and manifests refer to.
-    repair: Downloads blobs again that were damaged on this node's disk.
+    housekeeping: Notices lost blobs, and deletes strays.
 """

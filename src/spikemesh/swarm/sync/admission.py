@@ -210,7 +210,7 @@ class Admission:
             return
         try:
             await self.change(ledger.add_decisions, decisions)
-        except (BlobMissing, StoreCorrupt) as error:  # They will be offered again, and `Repair` replaces the file.
+        except (BlobMissing, StoreCorrupt) as error:  # They will be offered again, and `Housekeeping` sees the loss.
             self._events.emit(Notice.failure(Code.DECISIONS_NOT_APPLIED, "apply the admin's decisions yet", error))
 
     async def _decode_new(self, wires: Sequence[bytes], source: Source) -> list[Record]:

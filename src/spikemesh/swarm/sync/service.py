@@ -209,9 +209,12 @@ class Service:
 def _read_part(blobs: BlobStorage, request: GetBlob) -> Message:
     length = min(request.length, MAX_PART_BYTES)
     try:
-        data = blobs.read_range(request.hash, request.offset, length)
-        return BlobPart(data=data, total_bytes=blobs.size(request.hash))
-    except BlobMissing:
+        total_bytes = blobs.size(request.hash)
+        if request.offset == 0 and length >= total_bytes:
+            # Only this read would tell the node that a small blob has rotted. `_hash_parts` checks a large one.
+            return BlobPart(data=bytes(blobs.get(request.hash)), total_bytes=total_bytes)
+        return BlobPart(data=blobs.read_range(request.hash, request.offset, length), total_bytes=total_bytes)
+    except (BlobMissing, StoreCorrupt):
         return _refuse_missing(request.hash)
 
 

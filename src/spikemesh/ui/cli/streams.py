@@ -114,7 +114,7 @@ def prepare_streams() -> None:
     """Make it safe to print any text, even if a standard stream is closed or cannot encode the text.
 
     A closed stream is reopened on /dev/null so that training continues. Reopening also occupies the stream's file
-    descriptor. If the descriptor stayed free, the next file to be opened, such as the node's database, would get it,
+    descriptor. If the descriptor stayed free, the next file to be opened, such as the node's state file, would get it,
     and printed output could overwrite that file.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):

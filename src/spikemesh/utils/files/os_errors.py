@@ -10,7 +10,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from spikemesh.errors import StoreBusy, StoreCorrupt, StoreError, StoreFull
+from spikemesh.errors import StateDamaged, StoreBusy, StoreCorrupt, StoreError, StoreFull
 from spikemesh.utils.system.files import NO_SPACE_ERRNOS, limit_waiting, may_be_in_use, open_file, sync_file, write_at
 from spikemesh.utils.system.paths import explain_bad_name
 from spikemesh.utils.units import quote_path
@@ -114,10 +114,14 @@ def from_sqlite_error(error: sqlite3.Error, action: str, path: Path) -> StoreErr
 
 
 def corruption_error(path: Path, detail: str) -> StoreCorrupt:
-    """Return the error for a damaged database."""
-    return StoreCorrupt(
-        f"{path} is damaged ({detail}).", hint=f"Rebuild it with `spikemesh join {quote_path(path.parent)}`."
-    )
+    """Return the error for a damaged database, which is only a cache."""
+    return StoreCorrupt(f"{path} is damaged ({detail}).", hint="Stop the node, and delete that file.")
+
+
+def make_damage_error(folder: Path, path: Path | str) -> StateDamaged:
+    """Return the error for a lost file without which the node in `folder` has no complete copy of the run."""
+    hint = f"Run `spikemesh join {quote_path(folder)}`, which downloads the run again or else offers a restore point."
+    return StateDamaged(f"{path} is missing or damaged.", hint=hint)
 
 
 def _probe(database: Path) -> OSError | None:

@@ -85,22 +85,20 @@ def check_health(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
 
 def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Load the initial weights (`theta0`) and the ledger."""
-    from spikemesh.run.merged_weights import read_initial_tensors, read_records
+    from spikemesh.run.merged_weights import read_initial_tensors
+    from spikemesh.run.restore.set_aside import refuse_while_catching_up
     from spikemesh.run.startup import load_ledger
     from spikemesh.swarm.store import Store
-    from spikemesh.swarm.sync.repair import make_damage_error, name_lost_blobs
 
-    read_records(run.path)  # This only reads, and names a missing or empty database.
+    refuse_while_catching_up(run)
     try:
         with Store.open(run.path, create=False) as store:
             theta0 = read_initial_tensors(run.path, genesis, ["theta0"])["theta0"]
             ledger = load_ledger(store, genesis, theta0, run.read_config())
+            paths = [ledger.name_blob(digest) for digest in ledger.check_blobs()]
     except StoreBusy:
         yield ok("folder", f"{run.path} is in use by a running node, so its model was not checked")
         return
-    if ledger.is_damaged:
-        raise make_damage_error(ledger)
-    paths = name_lost_blobs(ledger, ledger.lost_at_start)
     if paths:
         yield note("folder", f"missing or damaged: {', '.join(paths)}", "The node will download these from a peer.")
     else:
