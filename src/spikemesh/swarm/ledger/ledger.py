@@ -1,8 +1,7 @@
 """The ledger: a node's copy of the run's shared state, both in memory and on disk.
 
-In memory, the state is a `Replica`: the admin's decisions (the *roster*), the current manifest, the updates that it has
-not sealed yet (the *tail*), and the sum of all updates that count. The first three form a `RecordSet`. See
-docs/design/membership.md.
+In memory, the state is a `Replica`: the roster, the current manifest, the tail, and the sum of all updates that count.
+The first three form a `RecordSet`. See docs/design/membership.md.
 
 On disk, the state file holds the record set. Everything large is a blob: the deltas, and the manifest's pages, chunks
 and buffers. The sum that includes the tail is not stored, and is computed again at startup. As far as the disk budget
@@ -91,8 +90,7 @@ class Ledger:
 
     Attributes:
         before_change: Called just before decisions or a manifest take effect, with the old replica and the result of
-            checking the new sum. The node uses it to save the old model as a *restore point*, to which the admin can
-            return.
+            checking the new sum. The node uses it to save the old model as a restore point.
         sum_check: Which of the signed sums this node could not verify, or has found to be wrong.
         staging: Protects the blobs of a manifest that is still being downloaded from deletion.
 

@@ -1,4 +1,4 @@
-"""A node's crash-safe storage: files named by their hash (*blobs*), signed updates (*records*) and key-value pairs.
+"""A node's crash-safe storage: blobs, records and key-value pairs.
 
 The store treats all of these as opaque bytes. The node writes through `Store`, and commands read through
 `read_state`, even while the node runs. `docs/design/store.md` has the invariants and the order of writes.

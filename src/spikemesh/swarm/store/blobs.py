@@ -1,6 +1,6 @@
 """Content-addressed storage for a node's large data, such as deltas and the initial weights.
 
-Each *blob* is an immutable file named by its BLAKE3 hash: `blobs/ab/abcd...`. A renamed file survives a power failure
+Each blob lies at `blobs/ab/abcd...`, after its BLAKE3 hash. A renamed file survives a power failure
 only once its folder has been synced too, so the store tracks which subfolders still need an fsync.
 
 *Scanning* a subfolder deletes the temporary files that a crash left there, and adds its blobs to `total_bytes`. So that

@@ -1,7 +1,7 @@
-"""An SQLite file that says where in the history a record (a signed update) is.
+"""An SQLite file that says where in the history a record is.
 
 For each arriving update, a node must know whether the history has it already, and a long history does not fit in
-memory. The history is stored as *pages* of 256 records. The table `entry` maps a *key*, which is derived from a
+memory. The history is stored as pages of 256 records. The table `entry` maps a *key*, which is derived from a
 record's id or from its delta's hash, to the page (named by the start of its hash) and the record's offset on that page.
 The table `page` lists the pages that have been indexed.
 

@@ -1,9 +1,8 @@
 """The store: one folder with everything that a node must keep across restarts. One process at a time can open it.
 
-Large data, such as a delta, is a *blob*: a file that is named by the hash of its content. Signed updates (*records*)
-and small byte strings under a key (*values*), such as the manifest, are in the state file. The store interprets
-none of them. Its main caller, `Ledger`, writes blobs first and then commits what refers to them, so a crash leaves at
-most unused blobs.
+Each blob is a file of its own. Records and small byte strings under a key (*values*), such as the manifest, are in the
+state file. The store interprets none of them. Its main caller, `Ledger`, writes blobs first and then commits what
+refers to them, so a crash leaves at most unused blobs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Write a *blob* (a file that is named by its hash) piece by piece, if it is too large to build in memory.
+"""Write a blob piece by piece, if it is too large to build in memory.
 
 `BlobStore.writing` uses this for a run's initial weights. The name is not known before the last piece, so the pieces go
 to a temporary file, which `BlobStore` then hashes and renames.
