@@ -1,6 +1,6 @@
 """Content-addressed storage for a node's large data, such as deltas and the initial weights.
 
-Each *blob* is an immutable file named by its BLAKE3 hash: `blobs/ab/abcd...`. A renamed file survives a power failure
+Each blob lies at `blobs/ab/abcd...`, after its BLAKE3 hash. A renamed file survives a power failure
 only once its folder has been synced too, so the store tracks which subfolders still need an fsync.
 
 *Scanning* a subfolder deletes the temporary files that a crash left there, and adds its blobs to `total_bytes`. So that
@@ -154,12 +154,6 @@ class BlobStore:
         with os_errors("deleting", path), self._lock, contextlib.suppress(FileNotFoundError):
             self._scan(path.parent)
             self._remove(path)
-
-    def set_aside(self, digest: bytes) -> None:
-        """Move a blob to `corrupt_folder` instead of deleting it, so that the user can still recover it."""
-        path = self._path(digest)
-        with os_errors("moving", path), self._lock, contextlib.suppress(FileNotFoundError):
-            self._set_aside(path)
 
     def hashes(self) -> Iterator[bytes]:
         """Yield the hashes of all blobs in ascending order. Concurrent changes may or may not be included."""
