@@ -19,7 +19,7 @@ from spikemesh.lm.dataset import read_run_dataset
 from spikemesh.lm.registry import DEFAULT_FAMILY, read_family
 from spikemesh.lm.train import TrainConfig
 from spikemesh.notices import Code, Notice
-from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis
+from spikemesh.run.download.bootstrap import Contact, load_or_fetch_genesis
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec import (

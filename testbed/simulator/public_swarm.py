@@ -31,7 +31,7 @@ from spikemesh.errors import PeerUnreachable
 from spikemesh.public.extension import PublicExtension
 from spikemesh.public.signs import Selection
 from spikemesh.run.config.link import Link
-from spikemesh.run.initial_weights import download_initial_weights
+from spikemesh.run.download.initial_weights import download_initial_weights
 from spikemesh.swarm.codec import PART_BYTES, compute_run_id
 from spikemesh.swarm.crdt import BlobRef, Manifest
 from spikemesh.swarm.crdt.aggregates import compute_default_round_s

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from spikemesh.run.bootstrap import Contact
+from spikemesh.run.download.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession
 from spikemesh.swarm.crdt import Rank, Record, RecordSet

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 from spikemesh.notices import Code
-from spikemesh.run.bootstrap import Contact
+from spikemesh.run.download.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.swarm.identity import Identity

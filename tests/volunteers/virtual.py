@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.lm.worker import TrainingSetup
 from spikemesh.models.model_functions import LANGUAGE_MODEL
-from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.download.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import JoinPlan, run_node
 from spikemesh.run.session import NodeSession

@@ -17,8 +17,8 @@ import numpy as np
 from blake3 import blake3
 
 from spikemesh.models.model_functions import LANGUAGE_MODEL
-from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.download.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.session import NodeSession
 from spikemesh.run.startup import connect_to_run, open_node

@@ -9,9 +9,8 @@ Creating and joining a run:
     startup: Opens and closes the components of one running node.
     session: Holds those components, and writes the node's status.
     node_thread: Runs a node in the background.
-    bootstrap: Downloads the genesis and the initial weights for a joining node.
+    download: Fetches the genesis and the initial weights for a joining node, and waits for a source.
     target: Resolves a folder, a ticket or a page's URL.
-    waiting: Waits for a public run's aggregators.
     costs: Estimates what a node will use, and refuses a run that does not fit.
     stop: Asks a node in another process to stop.
 
@@ -27,7 +26,7 @@ A node's files and state:
     folder: Reads and writes the files in a node's folder.
     default_folder: Where that folder is if the user names none.
     backups, damage: Keep second copies of its small files, and repair damage from them.
-    restore: Older merged models that no message can delete.
+    restore: Older merged models that no message can delete, and the setting aside of a damaged state.
     config: The node's saved options.
     pause: Decides when training is paused.
     idle: Detects whether other programs are using the machine.

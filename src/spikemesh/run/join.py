@@ -26,7 +26,6 @@ from spikemesh.errors import (
 )
 from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.mailbox import serve_commands
-from spikemesh.run.bootstrap import Contact, make_contact
 from spikemesh.run.config.node_config import FILE_NAME as CONFIG
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset, decode_path
 from spikemesh.run.config.parsing import parse_duration
@@ -34,6 +33,8 @@ from spikemesh.run.costs.capacity import check_join
 from spikemesh.run.costs.consent import Consent, accept_costs
 from spikemesh.run.costs.usage import Costs, TrainingUsage, describe_usage, estimate_costs
 from spikemesh.run.damage import Recovery
+from spikemesh.run.download.bootstrap import Contact, make_contact
+from spikemesh.run.download.waiting import TicketChanged, TimeLimit, Waiter
 from spikemesh.run.folder import FolderCleanup, RunFolder
 from spikemesh.run.keys import keep_ticket_current, renew_identity
 from spikemesh.run.model_functions import ModelFunctions
@@ -44,7 +45,6 @@ from spikemesh.run.restore.set_aside import set_state_aside
 from spikemesh.run.session import NodeSession, Worker
 from spikemesh.run.startup import connect_to_run, open_node
 from spikemesh.run.target import Target, check_has_route, check_own_address, resolve_target
-from spikemesh.run.waiting import TicketChanged, TimeLimit, Waiter
 from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Roster, Settings
 from spikemesh.swarm.crdt.moderation import AddSealer

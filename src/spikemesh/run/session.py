@@ -20,8 +20,8 @@ from blake3 import blake3
 from spikemesh.errors import StoreError
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.download.initial_weights import Tensors
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.initial_weights import Tensors
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.announcer import Announcer
 from spikemesh.run.monitor.collect import collect_statistics

@@ -25,11 +25,12 @@ from typing import TYPE_CHECKING
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.notices import Code, Notice
-from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_roster
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.damage import restore_files, save_backups
+from spikemesh.run.download.bootstrap import Contact, load_or_fetch_genesis, load_or_fetch_roster
+from spikemesh.run.download.initial_weights import InitialWeights, fetch_if_missing
+from spikemesh.run.download.waiting import Waiter
 from spikemesh.run.folder import FolderCleanup, RunFolder, explain_foreign_records
-from spikemesh.run.initial_weights import InitialWeights, fetch_if_missing
 from spikemesh.run.keys import load_admin_key, load_identity, write_ticket
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.event_log import log_event
@@ -39,7 +40,6 @@ from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.set_aside import finish_catching_up
 from spikemesh.run.session import NodeSession, replace_old_status
-from spikemesh.run.waiting import Waiter
 from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.codec import compute_run_id, is_portable_url
 from spikemesh.swarm.crdt import Genesis, Roster

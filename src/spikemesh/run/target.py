@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from spikemesh.errors import TicketError, TransportError, join_sentences
-from spikemesh.run.bootstrap import Contact
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import check_ticket_prefix, find_folder
 from spikemesh.run.default_folder import get_default_folder, get_nodes_folder
+from spikemesh.run.download.bootstrap import Contact
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.swarm.codec.ticket import MAX_TICKET_CHARS

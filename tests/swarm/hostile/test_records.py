@@ -11,7 +11,7 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import InvalidData, PeerRefused
-from spikemesh.run.initial_weights import InitialWeights
+from spikemesh.run.download.initial_weights import InitialWeights
 from spikemesh.swarm.codec import GenesisReply, GetGenesis, Refusal, TensorFileLayout, sign_record
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.sync.peers import THROTTLE_S

@@ -13,7 +13,7 @@ import pytest
 from blake3 import blake3
 
 from spikemesh.errors import TransportError
-from spikemesh.run.bootstrap import _fetch_decisions_from_bucket
+from spikemesh.run.download.bootstrap import _fetch_decisions_from_bucket
 from spikemesh.swarm.clock import run_inline
 from spikemesh.swarm.codec.records import MAX_GENESIS_BYTES
 from spikemesh.swarm.crdt import Replica

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from spikemesh.diloco.rounds.throughput import ThroughputMeter
+from spikemesh.run.download.waiting import TimeLimit
 from spikemesh.run.join import _enforce_time_limit
 from spikemesh.run.session import NodeSession
-from spikemesh.run.waiting import TimeLimit
 from spikemesh.swarm import clock
 from spikemesh.swarm.clock import SystemClock, run_inline
 from spikemesh.swarm.node import Node

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from spikemesh.errors import DataError, PeerUnreachable
 from spikemesh.models.model_functions import LANGUAGE_MODEL
-from spikemesh.run.bootstrap import Contact, load_or_fetch_genesis
 from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.download.bootstrap import Contact, load_or_fetch_genesis
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.startup import open_node
 from spikemesh.swarm.codec import (
@@ -140,7 +140,7 @@ def test_failures_of_several_sources_make_one_message_with_each_remedy_once(has_
     peers = tuple(PeerAddress(id=make_identity(number).id, addresses=("127.0.0.1:1",)) for number in (1, 2))
     contact = Contact(bytes(32), peers, INVITE if has_invite else None)
     fetch = load_or_fetch_genesis(RunFolder(Path("/nonexistent")), mock.Mock(), [], contact)
-    with mock.patch("spikemesh.run.bootstrap.fetch_genesis", fail), pytest.raises(PeerUnreachable) as raised:
+    with mock.patch("spikemesh.run.download.bootstrap.fetch_genesis", fail), pytest.raises(PeerUnreachable) as raised:
         asyncio.run(fetch)
     message = str(raised.value)
     assert ".." not in message and message.count("fresh ticket") == message.count("--bucket") == has_invite

@@ -26,8 +26,8 @@ from spikemesh.errors import (
     join_sentences,
 )
 from spikemesh.notices import Code, Notice
+from spikemesh.run.download.waiting import Waiter
 from spikemesh.run.folder import RunFolder, advise_download
-from spikemesh.run.waiting import Waiter
 from spikemesh.swarm.codec import TensorFileLayout, check_tensors, open_vectors
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.events import describe_damaged_file

@@ -18,15 +18,15 @@ from spikemesh.errors import DataError, PeerUnreachable, TicketError, TransportE
 from spikemesh.notices import Code, Notice
 from spikemesh.public.extension import PublicExtension
 from spikemesh.public.protocol import Receipt
-from spikemesh.run import bootstrap
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.default_folder import NODES_VARIABLE, find_default_folder
+from spikemesh.run.download import bootstrap
+from spikemesh.run.download.waiting import MAX_RETRY_S, PAGE_PERIOD_S, REMINDER_PERIOD_S
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import prepare_join, run_node
 from spikemesh.run.keys import get_current_ticket, get_public_ticket
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.startup import open_node
-from spikemesh.run.waiting import MAX_RETRY_S, PAGE_PERIOD_S, REMINDER_PERIOD_S
 from spikemesh.swarm.codec import PeerInfo, decode_ticket
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.crdt.moderation import AddSealer
@@ -79,7 +79,7 @@ def page(founder: RunFolder) -> Iterator[mock.Mock]:
     fetch = mock.Mock(return_value=replace(decode_ticket(get_public_ticket(founder)), peers=(peer,)))
     with (
         mock.patch("spikemesh.run.target.fetch_ticket", fetch),
-        mock.patch("spikemesh.run.waiting.fetch_ticket", fetch),
+        mock.patch("spikemesh.run.download.waiting.fetch_ticket", fetch),
     ):
         yield fetch
 
