@@ -10,13 +10,13 @@ import threading
 from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 from weakref import WeakSet
 
 import pytest
 
 import spikemesh
-from spikemesh.diloco.rounds.manager import RoundManager
+from spikemesh.diloco.policy import MemberRounds
 from spikemesh.errors import DuplicateKey
 from spikemesh.lm import train, worker
 from spikemesh.notices import Code, Notice
@@ -46,8 +46,8 @@ def test_old_trainer_is_freed_before_a_restart_with_a_new_key(tmp_path: Path, mo
 
     monkeypatch.setattr(worker, "build_trainer", build)
     monkeypatch.setattr(train, "plan_training", plan)
-    finds_one_copy = AsyncMock(side_effect=chain([DuplicateKey], repeat(None)))
-    monkeypatch.setattr(RoundManager, "check_for_copy", finds_one_copy)
+    finds_one_copy = Mock(side_effect=chain([DuplicateKey], repeat(None)))
+    monkeypatch.setattr(MemberRounds, "_check_for_copy", finds_one_copy)
     overrides = {"train.inner_steps": 1}
     run = spikemesh.create(
         tmp_path / "run", preset="tiny", tokens=2 * TINY_STEP, data=argparse.__file__, overrides=overrides

@@ -7,7 +7,7 @@ import copy
 import warnings
 from itertools import chain, repeat
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import Mock
 
 import pytest
 import snntorch
@@ -20,7 +20,7 @@ from transformers import DistilBertConfig, DistilBertForSequenceClassification, 
 from spikemesh.diloco.attached import description
 from spikemesh.diloco.attached.arrays import from_array, has_same_bits
 from spikemesh.diloco.attached.buffers import SharedBuffers
-from spikemesh.diloco.rounds.manager import RoundManager
+from spikemesh.diloco.policy import MemberRounds
 from spikemesh.errors import DuplicateKey, ModelMismatch
 from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
@@ -98,8 +98,8 @@ def test_retracted_buffers_leave_a_worker_whose_node_has_a_new_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node restarts after the first round, as if a copy of its folder had published too."""
-    finds_one_copy = AsyncMock(side_effect=chain([DuplicateKey("a copy")], repeat(None)))
-    monkeypatch.setattr(RoundManager, "check_for_copy", finds_one_copy)
+    finds_one_copy = Mock(side_effect=chain([DuplicateKey("a copy")], repeat(None)))
+    monkeypatch.setattr(MemberRounds, "_check_for_copy", finds_one_copy)
     loop = make_normed()
     table = loop.model.table.clone()
     with loop.attach(tmp_path) as swarm:

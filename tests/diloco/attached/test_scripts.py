@@ -11,7 +11,7 @@ from itertools import chain, repeat
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -20,7 +20,7 @@ from torch import nn
 import spikemesh
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.outer import OuterOptimizer
-from spikemesh.diloco.rounds.manager import RoundManager
+from spikemesh.diloco.policy import MemberRounds
 from spikemesh.errors import DataError, DuplicateKey, StoreBusy
 from spikemesh.notices import Code
 from testbed import hang
@@ -216,10 +216,10 @@ def test_half_rebased_weights_are_not_published_under_a_new_key(
 
     def find_copy() -> None:
         monkeypatch.setattr(OuterOptimizer, "rebase", Mock(side_effect=chain([error], repeat(None))))
-        monkeypatch.setattr(RoundManager, "check_for_copy", AsyncMock())
+        monkeypatch.setattr(MemberRounds, "_check_for_copy", Mock())
         raise DuplicateKey("a copy")
 
-    monkeypatch.setattr(RoundManager, "check_for_copy", AsyncMock(side_effect=find_copy))
+    monkeypatch.setattr(MemberRounds, "_check_for_copy", Mock(side_effect=find_copy))
     loop = Loop()
     with pytest.raises(error), loop.attach(tmp_path):
         loop.train(3)
