@@ -40,7 +40,8 @@ EXPENSIVE_CALLS = {
     ),
     "manifest": ("spikemesh.swarm.sync.catch_up.decode_manifest", make_sync(manifest=b"forged")),
     "decision": ("spikemesh.swarm.codec.decisions.decode_decision", make_sync(decisions=(b"forged",))),
-    "blob": (READ_BLOB, GetBlob(hash=BLOB_HASH, offset=0, length=len(BLOB))),
+    "blob": ("testbed.simulator.disk.MemoryBlobs.get", GetBlob(hash=BLOB_HASH, offset=0, length=len(BLOB))),
+    "part of a blob": (READ_BLOB, GetBlob(hash=BLOB_HASH, offset=1, length=len(BLOB))),
     "part hashes": (READ_BLOB, GetPartHashes(hash=BLOB_HASH)),
 }
 """The function that does the expensive work, and a message that causes it."""

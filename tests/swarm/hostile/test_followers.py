@@ -174,6 +174,8 @@ async def test_followers_occupy_few_threads(cluster: Cluster) -> None:
         await asyncio.Event().wait()
 
     node = await cluster.start(1, offload=never_finish)
+    await cluster.clock.sleep(1)
+    num_running = 0  # The node's own housekeeping has started by now.
     request = encode_message(GetBlob(hash=bytes(32), offset=0, length=1))
     tasks = [asyncio.ensure_future(node.handler(peer_id(number), request)) for number in (*range(10, 30), 0)]
     await cluster.clock.sleep(1)

@@ -10,6 +10,9 @@ from testbed.machine import faults_library
 from tests.swarm.store.preload import run_with_faults
 from tests.swarm.store.trace import parse_calls
 
+MIN_CALLS = 50
+"""The workload makes about twice as many system calls. Fewer would mean that the faults are not being injected."""
+
 
 @pytest.fixture(scope="module")
 def faults(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -22,14 +25,14 @@ def run_crash(faults: Path, mode: str, folder: Path) -> bytes:
 
 @pytest.mark.parametrize("mode", ["kill", pytest.param("torn", marks=pytest.mark.long)])
 def test_kill_at_any_call_loses_no_acknowledged_write(faults: Path, mode: str, folder: Path) -> None:
-    assert int(run_crash(faults, mode, folder)) > 100
+    assert int(run_crash(faults, mode, folder)) > MIN_CALLS
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["EIO", "EIO+", "ENOSPC", "ENOSPC+", "EDQUOT+", "EFBIG+"])
 def test_error_at_any_call_changes_nothing_and_retry_succeeds(faults: Path, mode: str, folder: Path) -> None:
     num_calls, num_failed = map(int, run_crash(faults, mode, folder).split())
-    assert num_calls > 100
+    assert num_calls > MIN_CALLS
     assert num_failed > 0.8 * num_calls
 
 
