@@ -88,7 +88,7 @@ class Attack:
         await self.run.cluster.clock.sleep(10)
 
     async def assert_unharmed(self) -> None:
-        """Assert that training goes on, and that only members' updates and the founder's helpful aggregates count."""
+        """Assert that training continues, and that only members' updates and the founder's helpful aggregates count."""
         await self.run.train()
         for node in self.run.nodes.values():
             self.run.assert_exact_sum(node)

@@ -61,5 +61,5 @@ def test_writes_are_synced_before_acknowledgment(faults: Path, folder: Path) -> 
         elif call.name == "acknowledge":
             num_acknowledged += 1
             assert not unsynced, f"run {num_runs}, {path}: acknowledged before {unsynced} is synced"
-    assert num_runs > 100
+    assert num_runs > MIN_CALLS
     assert num_acknowledged >= 13 * num_runs
