@@ -23,7 +23,7 @@ MAX_DISK_BYTES_PER_UPDATE = 1500
 """The history grows with each update by design, but by far less than a delta."""
 
 MAX_OVER_BUDGET_BYTES = 1_000_000
-"""The budget does not cover the initial weights, the chunks and the copies of records."""
+"""The budget does not cover the initial weights, the chunks and the state file."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 
-from blake3 import blake3
-
-from spikemesh.swarm.codec.decisions import encode_roster
 from spikemesh.swarm.ledger.ledger import Ledger
 from testbed.simulator.history import expect
 from testbed.simulator.membership.oracle import View
@@ -32,14 +29,7 @@ def check_blobs(ledger: Ledger) -> None:
 
 
 def _list_needed(ledger: Ledger, view: View) -> set[bytes]:
-    signed = ledger.manifest.signed
-    needed = set(signed.blobs)
-    for record in view.tail:
-        needed |= {record.id, record.body.delta_hash}
-    for copy in (signed.wire, encode_roster(ledger.roster)):
-        if copy:
-            needed.add(blake3(copy).digest())
-    return needed
+    return {*ledger.manifest.signed.blobs, *(record.body.delta_hash for record in view.tail)}
 
 
 def check_index_and_tallies(ledger: Ledger) -> None:
