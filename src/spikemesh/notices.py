@@ -106,6 +106,7 @@ class Code(StrEnum):
     UNRELIABLE_LOCKS = auto()
     FILE_DAMAGED = auto()
     STATE_SET_ASIDE = auto()
+    CAUGHT_UP_AFTER_DAMAGE = auto()
     RESTORE_POINT_SAVED = auto()
     RESTORE_POINT_FAILED = auto()
     RECORDING_FAILED = auto()

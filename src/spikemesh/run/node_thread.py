@@ -48,6 +48,7 @@ def _log_waiting(event: Notice) -> None:
         Code.PAGE_TICKET_UNUSABLE,
         Code.STATE_SET_ASIDE,
         Code.CATCHING_UP_AFTER_DAMAGE,
+        Code.CAUGHT_UP_AFTER_DAMAGE,
     ):
         log_notice(event)
 

@@ -21,7 +21,7 @@ from spikemesh.errors import StoreError
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.download.initial_weights import Tensors
-from spikemesh.run.folder import RunFolder
+from spikemesh.run.folder import DAMAGED, RunFolder
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.announcer import Announcer
 from spikemesh.run.monitor.collect import collect_statistics
@@ -34,6 +34,7 @@ from spikemesh.run.restore.set_aside import describe_catching_up
 from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.node import Node
 from spikemesh.utils.files.os_errors import BRIEF_WAIT_S, skip_if_in_use
+from spikemesh.utils.units import format_count
 
 STATUS_PERIOD_S = 0.5
 LAST_STATUS_WAIT_S = 2.0
@@ -85,7 +86,7 @@ class NodeSession:
             loss_unit=self.model.loss_unit,
             can_generate=self.model.sample is not None,
             sealing=self.sealing.statistics(),
-            hold=describe_catching_up(self.folder) if self.folder.is_catching_up else self.node.ledger.hold,
+            hold=self._get_hold(),
             exit_in_s=self.exit_in_s,
             free_bytes=shutil.disk_usage(self.folder.path).free,
             max_mbit=self.config.max_mbit,
@@ -116,13 +117,22 @@ class NodeSession:
         digest = blake3(self.node.ledger.run_id + self.node.id + step.to_bytes(8)).digest(4)
         return int.from_bytes(digest) >> 2
 
+    def _get_hold(self) -> Notice | None:
+        if self.folder.is_catching_up:
+            return describe_catching_up(self.folder, self.node.ledger.records)
+        return self.node.ledger.hold
+
     async def report_catching_up(self) -> None:
         """If the node has set a damaged state aside, say so, and keep its status current until it has caught up."""
-        if self.folder.is_catching_up:
-            self.node.events.emit(describe_catching_up(self.folder))
+        if not self.folder.is_catching_up:
+            return
+        self.node.events.emit(describe_catching_up(self.folder))
         while self.folder.is_catching_up:
             self.write_status(None)
             await asyncio.sleep(STATUS_PERIOD_S)
+        text = f"this node continues after the damage, with {format_count(len(self.node.ledger.records), 'update')}"
+        hint = f"It no longer needs {self.folder.path / DAMAGED}."
+        self.node.events.emit(Notice.info(Code.CAUGHT_UP_AFTER_DAMAGE, text, hint=hint))
 
     async def wait_before_training(self, delay_s: float) -> None:
         """After a failure, free the old trainer's memory, and keep the status current for `delay_s`."""

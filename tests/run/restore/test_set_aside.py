@@ -102,6 +102,7 @@ def test_running_node_pins_its_model_and_catches_up(tmp_path: Path) -> None:
             async with running(admin, trains=False):
                 await asyncio.sleep(15.0)
         assert read_merged_weights(member.path).digest == digest
+        assert Code.CAUGHT_UP_AFTER_DAMAGE in (member.path / "events.jsonl").read_text()
 
     run_with_two_nodes(tmp_path, scenario)
 
@@ -123,6 +124,30 @@ def test_setting_aside_can_be_undone(sealed: RunFolder) -> None:
     shutil.copytree(sealed.path / "damaged" / "1", sealed.path, dirs_exist_ok=True)
     sealed.catching_up_path.unlink()
     assert read_merged_weights(sealed.path).digest == digest
+
+
+def test_updates_in_the_tail_make_up_for_a_manifest_that_no_peer_has(tmp_path: Path) -> None:
+    folder = RunFolder(tmp_path / "node")
+    create_run(folder.path)
+    with open_ledger(folder.path) as ledger:
+        contribute(ledger)
+        too_few = ledger.records
+        contribute(ledger)
+        unsealed = ledger.records
+        seal(ledger)
+    set_state_aside(folder, DAMAGE, has_sources=True)
+    assert not set_aside.finish_catching_up(folder, too_few)
+    assert "1 of 2 updates" in set_aside.describe_catching_up(folder, too_few).text
+    assert set_aside.finish_catching_up(folder, unsealed)
+    assert not folder.is_catching_up
+
+
+def test_damage_to_the_awaited_rank_does_not_block_the_node_forever(sealed: RunFolder) -> None:
+    records = read_records(sealed.path)
+    set_state_aside(sealed, DAMAGE, has_sources=True)
+    sealed.catching_up_path.write_bytes(b"damaged")
+    assert not set_aside.finish_catching_up(sealed, read_records(sealed.path))
+    assert set_aside.finish_catching_up(sealed, records)
 
 
 def test_interruption_at_any_step_loses_no_blob(

@@ -166,7 +166,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             )
         elif self.has_reset and self.may_be_outdated:
             risks["later training"] = (
-                f"training that this node has not seen may be discarded, if no other {title.noun} can seal it again"
+                f"training that this node has not seen may be discarded, unless another {title.noun} still has it"
             )
         if not self.is_rollback and any(guest.key not in self.excluded_keys for guest in self.removed_guests):
             risks["guests' work"] = (

@@ -20,6 +20,7 @@ from spikemesh.run.restore.points import list_points
 from spikemesh.swarm.codec import decode_manifest
 from spikemesh.swarm.codec.checksum import append_checksum, strip_checksum
 from spikemesh.swarm.crdt import Manifest, Rank, RecordSet
+from spikemesh.swarm.crdt.manifest import LOWEST_RANK
 from spikemesh.swarm.ledger.pending_manifest import STAGED_KEY
 from spikemesh.swarm.ledger.saved import TALLIES_KEY
 from spikemesh.swarm.ledger.store_protocol import MANIFEST_KEY
@@ -30,7 +31,7 @@ from spikemesh.utils.files.atomic import make_folder, move_into
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.files import remove_file, sync_path
-from spikemesh.utils.units import quote_path
+from spikemesh.utils.units import format_count, quote_path
 
 MAX_SET_ASIDE = 3
 """A node keeps at most this many damaged states. It deletes none, so it stops at the next damage."""
@@ -109,8 +110,7 @@ def _find_old_rank(folder: RunFolder, old: State) -> Rank:
         rank = decode_manifest(wire, genesis, run_id=run_id).rank
     elif stats is not None and stats.num_sealed:  # The state file is lost, and this is the next best record.
         rank = Rank(rank.reset, stats.num_sealed, scored_tokens=0, id=b"")
-    earlier = _read_awaited_rank(folder)  # The node may be damaged again before it has caught up.
-    return rank if earlier is None else max(rank, earlier)
+    return max(rank, _read_awaited_rank(folder))  # The node may be damaged again before it has caught up.
 
 
 def _move_blobs(folder: RunFolder, target: Path) -> None:
@@ -126,33 +126,43 @@ def _move_blobs(folder: RunFolder, target: Path) -> None:
             sync_path(subfolder)
 
 
-def _read_awaited_rank(folder: RunFolder) -> Rank | None:
+def _read_awaited_rank(folder: RunFolder) -> Rank:
+    """Return the rank in the file. A damaged file sets no bound, because no peer could ever end the wait otherwise."""
     with contextlib.suppress(InvalidData):
         data = strip_checksum(read_original(folder.catching_up_path) or b"")
         return msgspec.msgpack.decode(data, type=Rank)
-    return None
+    return LOWEST_RANK
 
 
 def finish_catching_up(folder: RunFolder, records: RecordSet) -> bool:
     """Return whether the node may sign and train with these records. If so, it no longer counts as catching up."""
     if not folder.is_catching_up:
         return True
-    rank = _read_awaited_rank(folder)
+    awaited = _read_awaited_rank(folder)
+    # The node's last manifest may have reached no peer. Its updates then come back in the tail.
+    has_regained = (records.rank.reset, len(records)) >= (awaited.reset, awaited.num_updates)
     # Before the first seal, the rank says nothing, and only a record shows that some peer still had the run.
-    if rank is None or records.rank < rank or not len(records):
+    if not has_regained or not len(records):
         return False
     with os_errors("deleting", folder.catching_up_path):
         remove_file(folder.catching_up_path, missing_ok=True)
     return True
 
 
-def describe_catching_up(folder: RunFolder) -> Notice:
-    """Return the notice of a node whose state was set aside, and that has not caught up yet."""
+def describe_catching_up(folder: RunFolder, records: RecordSet | None = None) -> Notice:
+    """Return the notice of a node whose state was set aside, and that has not caught up yet.
+
+    Args:
+        records: What the node has received so far, if the caller knows that.
+    """
     text = "this node was damaged, and waits until a peer or a bucket has delivered the model that it had"
+    num_awaited = _read_awaited_rank(folder).num_updates
+    if records is not None and len(records) < num_awaited:
+        text += f". It has {len(records):,} of {format_count(num_awaited, 'update')}"
     hint = join_sentences(
         f"Keep `spikemesh join {quote_path(folder.path)}` running, and start a node that is up to date.",
-        offer_restore_points(folder.path),
         f"To continue with only what this node has received so far, delete {folder.catching_up_path}.",
+        offer_restore_points(folder.path),
     )
     return Notice.warning(Code.CATCHING_UP_AFTER_DAMAGE, text, hint=hint)
 

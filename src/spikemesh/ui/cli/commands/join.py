@@ -98,7 +98,7 @@ def join(
         list[str] | None,
         typer.Option("--set", help="Any option that `spikemesh config --help` lists.", metavar="NAME=VALUE"),
     ] = None,
-    train: Annotated[bool | None, _advanced(help="Train, or only store, forward and seal updates.")] = None,
+    train: Annotated[bool | None, _advanced(help="Train, or else take part without training.")] = None,
     link: Annotated[
         str | None, _advanced(help="An aggregator's Mbit/s, which limit its guests.", metavar="DOWN/UP")
     ] = None,

@@ -242,7 +242,7 @@ def _build_resource_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     yield "disk, memory", f"{format_bytes(stats.stored_bytes)} stored, {format_bytes(stats.peak_rss_bytes)} peak RSS"
     free = format_bytes(max(0, stats.budget_bytes - stats.unsealed_bytes))
     total = format_bytes(stats.budget_bytes)
-    yield "disk budget", f"{free} of {total} left for updates that are not sealed yet (the option `keep-gb`)"
+    yield "disk budget", f"{free} of {total} left for recent updates (the option `keep-gb`)"
     if stats.reversible_since_s is not None:
         age = format_duration(max(0.0, time.time() - stats.reversible_since_s))
         is_all = stats.num_reversible >= stats.num_updates

@@ -57,7 +57,7 @@ def build_restore_rows(folder: Path, entries: Sequence[Entry]) -> Iterator[tuple
         yield "restore points" if index == 0 else "", entry.path
         contents = "damaged" if entry.num_updates is None else format_count(entry.num_updates, "update")
         age = format_age(max(0.0, time.time() - entry.time_s))
-        pin = ", pinned before a change that this node could not recompute" if entry.is_pinned else ""
+        pin = ", pinned because this node could not compute it again" if entry.is_pinned else ""
         yield "", f"  {contents}, {age}{pin}"
     if any(entry.is_pinned for entry in entries):
         yield "pins", "If the current model is good, release the pins:"
