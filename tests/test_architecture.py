@@ -59,7 +59,7 @@ def _layer(reason: str, layers: str = "", packages: str = "", lazy_packages: str
     return Layer(reason, *(frozenset(names.split()) for names in (layers, packages, lazy_packages)))
 
 
-UTILITIES = frozenset({"errors", "notices", "utils.progress", "utils.system", "utils.units"})
+UTILITIES = frozenset({"errors", "notices", "utils.progress", "utils.system", "utils.titles", "utils.units"})
 """Small modules that are quick to import. Every layer may import them, but `crdt` only the first."""
 
 UTILS = "utils.system.activity utils.config utils.coordinates utils.files utils.hardware"
@@ -96,7 +96,7 @@ LAYERS: Mapping[str, Layer] = {
         "torch",
     ),
     "swarm.crdt": _layer(
-        "the CRDT is pure and needs only arrays and hashes", "utils.coordinates", "numpy msgspec blake3"
+        "the CRDT is pure and needs only arrays and hashes", "utils.coordinates utils.titles", "numpy msgspec blake3"
     ),
     "swarm.codec": _layer(
         "encoding needs neither a disk nor a network",

@@ -48,7 +48,7 @@ from spikemesh.swarm.crdt.moderation import (
     Rollback,
     Steer,
 )
-from spikemesh.swarm.crdt.titles import AGGREGATOR, SEALER, SealerTitle
+from spikemesh.utils.titles import AGGREGATOR, SEALER, SealerTitle
 from spikemesh.utils.units import quote_path
 
 

@@ -14,7 +14,7 @@ from spikemesh.notices import Notice
 from spikemesh.run.monitor.steering import iter_changes
 from spikemesh.swarm.crdt import Record, RecordSet, Update
 from spikemesh.swarm.crdt.credit import add_up_credit
-from spikemesh.swarm.crdt.titles import SealerTitle, get_sealer_title
+from spikemesh.utils.titles import SealerTitle, get_sealer_title
 
 Risk = Literal["outdated", "unseen members", "later training", "guests' work", "higher costs", "higher rate", "dataset"]
 

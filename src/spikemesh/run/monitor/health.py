@@ -19,7 +19,7 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.divergence import find_divergence
 from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
 from spikemesh.run.pause import PUBLIC_BAN_HINT
-from spikemesh.swarm.crdt.titles import SealerTitle
+from spikemesh.utils.titles import SealerTitle
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, format_tokens, quote_path
 
 STALE_AFTER_S = 60.0

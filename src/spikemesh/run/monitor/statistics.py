@@ -15,12 +15,12 @@ import msgspec
 
 from spikemesh.notices import Notice
 from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics
-from spikemesh.swarm.crdt.titles import SealerTitle, get_sealer_title
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.transport import Route
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.files import read_file
+from spikemesh.utils.titles import SealerTitle, get_sealer_title
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_bytes, nats_to_bits
 
 if TYPE_CHECKING:  # `crdt` imports numpy, which would double the time of `spikemesh status`.

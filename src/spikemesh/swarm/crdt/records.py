@@ -14,8 +14,8 @@ from typing import Literal
 import msgspec
 from blake3 import blake3
 
-from spikemesh.swarm.crdt.titles import SealerTitle, get_sealer_title
 from spikemesh.utils.coordinates import BufferSpec, TensorSpec
+from spikemesh.utils.titles import SealerTitle, get_sealer_title
 
 WEIGHT_ONE = 4096
 """The value of `Update.weight` that multiplies a delta by 1.0. No larger value is allowed."""

@@ -21,7 +21,6 @@ from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_MODELS, MEASURED_S
 from spikemesh.lm.presets import DEFAULT_PRESET, Preset, parse_overrides, with_budget
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_tokens
-from spikemesh.swarm.crdt.titles import get_sealer_title
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import (
     COLUMN_HELP,
@@ -34,6 +33,7 @@ from spikemesh.ui.cli.options import (
 from spikemesh.ui.cli.render.text import escape_name, format_model_options, format_model_size, print_json
 from spikemesh.ui.display.formatting import format_percent
 from spikemesh.ui.display.progress import show_progress
+from spikemesh.utils.titles import get_sealer_title
 from spikemesh.utils.units import format_bytes, format_count, format_duration, format_tokens
 
 if TYPE_CHECKING:
