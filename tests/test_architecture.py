@@ -60,7 +60,7 @@ def _layer(reason: str, layers: str = "", packages: str = "", lazy_packages: str
 
 
 UTILITIES = frozenset({"errors", "notices", "utils.progress", "utils.system", "utils.titles", "utils.units"})
-"""Small modules that are quick to import. Every layer may import them, but `crdt` only the first."""
+"""Small modules that are quick to import. Every layer may import them, but `crdt` only `errors` and `utils.titles`."""
 
 UTILS = "utils.system.activity utils.config utils.coordinates utils.files utils.hardware"
 NODE = "swarm.clock swarm.events swarm.extension swarm.identity swarm.ledger swarm.sync swarm.roles swarm.node"
@@ -543,9 +543,13 @@ VIOLATIONS = [
     ("swarm/crdt/x.py", "from numpy import random\nrandom.random()", "no randomness"),
     ("swarm/crdt/x.py", "open('x')", "function of its arguments"),
     ("swarm/crdt/x.py", "def f(x):\n    return hash(x)", "function of its arguments"),
-    ("swarm/crdt/x.py", "from spikemesh.swarm.codec import decode_record", "may import utils.coordinates:"),
-    ("swarm/crdt/x.py", "from ..store import Store", "may import utils.coordinates:"),
-    ("swarm/crdt/x.py", "from .. import store", "may import utils.coordinates:"),
+    (
+        "swarm/crdt/x.py",
+        "from spikemesh.swarm.codec import decode_record",
+        "may import utils.coordinates, utils.titles:",
+    ),
+    ("swarm/crdt/x.py", "from ..store import Store", "may import utils.coordinates, utils.titles:"),
+    ("swarm/crdt/x.py", "from .. import store", "may import utils.coordinates, utils.titles:"),
     ("swarm/codec/x.py", "from spikemesh.swarm import node", "may import kernels, swarm.crdt, utils"),
     ("swarm/codec/x.py", "import spikemesh.swarm.transport.base as m", "may import kernels, swarm.crdt, utils"),
     ("swarm/codec/x.py", "import asyncio", "only node, transport and their callers are async"),

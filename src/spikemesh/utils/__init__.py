@@ -7,5 +7,6 @@ Modules:
     hardware: Describes the machine that a result was measured on.
     progress: The interface through which long tasks report their progress.
     system: Everything that differs between Linux, Windows and macOS.
+    titles: The words "sealer" and "aggregator", in the forms that messages need.
     units: Formats sizes and durations.
 """
