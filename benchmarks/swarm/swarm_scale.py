@@ -22,7 +22,6 @@ from dataclasses import dataclass
 from blake3 import blake3
 
 from benchmarks.common.report import Report
-from spikemesh.swarm.crdt import Replica
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.transport import PeerAddress
@@ -94,23 +93,24 @@ async def populate_swarm(swarm: Swarm, num_nodes: int) -> None:
             node.peers.add(PeerAddress(id=peer_id(peer_index)))
 
 
-def make_history(swarm: Swarm, num_nodes: int) -> Replica:
-    """Return a replica with one sealed update from each node."""
+def make_history(swarm: Swarm, num_nodes: int) -> Ledger:
+    """Return a ledger with one sealed update from each node."""
     delta = make_delta(0)
     ledger = Ledger(MemoryStore(), GENESIS, RUN_ID, THETA0)
     records = [make_update(index, 1, delta=delta)[0] for index in range(num_nodes)]
     for record in ledger.insert(records, {blake3(delta).digest(): delta}):
         swarm.history.acknowledge(record, delta)
     seal_tail(ledger, ADMIN_KEY)
-    return ledger.replica
+    return ledger
 
 
-async def start_from_history(swarm: Swarm, index: int, history: Replica) -> Node:
+async def start_from_history(swarm: Swarm, index: int, history: Ledger) -> Node:
     """Start a node that shares `history` in memory, because loading a copy for each node would take quadratic time."""
     member = swarm.members[index] = Member(index, last_seq=1)
     ledger = Ledger(member.store, GENESIS, RUN_ID, THETA0)
-    ledger.sums.store_chunks(history.accumulator)
-    ledger.replica = history
+    for digest in history.manifest.signed.blobs:
+        ledger.store.blobs.put_verified(digest, history.store.blobs.get(digest))
+    ledger.replica = history.replica
     ledger.recompute()  # The ledger then also knows the digest to compare with those of peers.
     return await swarm.open(member, ledger)
 
