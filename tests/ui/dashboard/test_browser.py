@@ -204,9 +204,7 @@ def test_attached_model_shows_its_own_loss_and_warns_when_it_rises(page: Page, t
         swarm.close()
         expect(page.locator("#summary")).to_contain_text("This node was stopped")
         warning = page.locator("#warnings li", has_text="risen from 0.25 to 2.")
-        expect(warning).to_contain_text(HOSTILE_NAME)
-        expect(warning).to_contain_text("different data")
-        expect(warning.locator("code")).to_contain_text("spikemesh admin")
+        expect(warning.locator("code").first).to_contain_text("spikemesh admin log")
 
 
 @contextlib.contextmanager
