@@ -182,11 +182,10 @@ def test_attached_model_shows_its_own_loss_and_warns_when_it_rises(page: Page, t
     optimizer = torch.optim.AdamW(model.parameters())
     options = {"bind": "127.0.0.1:0"}
     loss = 0.25
+    folder = tmp_path / "<img>"  # The warning quotes this name, and must show it as text.
     with (
-        serve_dashboard(tmp_path / "run") as url,
-        spikemesh.attach(
-            model, optimizer, tmp_path / "run", sync_every=2, evaluate=lambda: loss, options=options
-        ) as swarm,
+        serve_dashboard(folder) as url,
+        spikemesh.attach(model, optimizer, folder, sync_every=2, evaluate=lambda: loss, options=options) as swarm,
     ):
         for batch in torch.randn(5, 8, 4):
             model(batch).square().mean().backward()
@@ -198,12 +197,13 @@ def test_attached_model_shows_its_own_loss_and_warns_when_it_rises(page: Page, t
         assert page.locator("#loss-title").inner_text() == "Loss" and page.locator("#model-section").is_hidden()
         assert "risen" not in page.locator("body").inner_text()
         other = Loop(torch.nn.Linear(4, 1))
-        with other.attach(swarm.invite(), folder=tmp_path / "other", options=options | {"name": HOSTILE_NAME}):
+        with other.attach(swarm.invite(), folder=tmp_path / "other", options=options):
             other.idle(12)
         loss = 2.0
         swarm.close()
         expect(page.locator("#summary")).to_contain_text("This node was stopped")
         warning = page.locator("#warnings li", has_text="risen from 0.25 to 2.")
+        expect(warning).to_contain_text(folder.name)
         expect(warning.locator("code").first).to_contain_text("spikemesh admin log")
 
 
