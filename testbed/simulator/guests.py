@@ -8,6 +8,7 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -119,12 +120,14 @@ class SimulatedGuest:
 
     Attributes:
         signal: See `QuadraticModel.make_changes`.
+        on_submit: Is called with each update that this guest hands to its node.
     """
 
     def __init__(self, node: Node, model: QuadraticModel, *, signal: float = SIGNAL) -> None:
         self.node = node
         self._model = model
         self.signal = signal
+        self.on_submit: Callable[[Record], None] | None = None
 
     @property
     def num_used(self) -> int:
@@ -156,6 +159,8 @@ class SimulatedGuest:
         )
         record = sign_record(replace(update, **fields), node.context.identity.private_key)
         await guest.deliver(record, delta)
+        if self.on_submit is not None:
+            self.on_submit(record)
         return record
 
     async def train(self, num_rounds: float = math.inf) -> None:

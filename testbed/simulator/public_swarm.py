@@ -18,7 +18,7 @@ import itertools
 import random
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 from unittest import mock
@@ -32,8 +32,9 @@ from spikemesh.public.extension import PublicExtension
 from spikemesh.public.signs import Selection
 from spikemesh.run.config.link import Link
 from spikemesh.run.download.initial_weights import download_initial_weights
+from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import PART_BYTES, compute_run_id
-from spikemesh.swarm.crdt import BlobRef, Manifest
+from spikemesh.swarm.crdt import BlobRef, Manifest, Record
 from spikemesh.swarm.crdt.aggregates import compute_default_round_s
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger.ledger import Ledger
@@ -56,10 +57,6 @@ LINK_BYTES_PER_S = 50e6 / 8
 SERVER_LINK = Link(100, 100)
 NUM_AGGREGATORS = 3
 ROUND_S = compute_default_round_s(NUM_PARAMETERS, NUM_AGGREGATORS)
-MERGE_S = 20.0
-"""How long a node takes to merge an aggregate of `10b` or to adopt a manifest. It announces neither before that."""
-CLOSE_S = 240.0
-"""How long an aggregator takes to screen a cohort and to compute its aggregate."""
 
 LAG_POLL_S = 5.0
 
@@ -80,6 +77,33 @@ NUM_COORDINATES = NUM_PARAMETERS // SCALE
 
 
 @dataclass(frozen=True, kw_only=True)
+class Costs:
+    """How long the nodes' computing takes.
+
+    Attributes:
+        close_s: For an aggregator to screen a cohort and to compute its aggregate.
+        close_s_per_update: What each update of the cohort adds to that.
+        merge_s: For a node to merge an aggregate or to adopt a manifest. It announces neither before that.
+        publish_s: For a guest to compress its update and to save its state.
+        rebase_s: For a guest to bring new merged weights into the weights that it trains.
+    """
+
+    close_s: float
+    close_s_per_update: float = 0.0
+    merge_s: float
+    publish_s: float = 0.0
+    rebase_s: float = 0.0
+
+    def scale(self, factor: float) -> Costs:
+        """Return the costs of a model that is `factor` times as large."""
+        return Costs(**{name: factor * seconds for name, seconds in asdict(self).items()})
+
+
+ASSUMED_COSTS = Costs(close_s=240.0, merge_s=20.0)
+"""Round figures for `10b`. The part `delay` of the benchmark `public_run` measures real ones."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Setup:
     """The real run for which a swarm stands.
 
@@ -96,6 +120,7 @@ class Setup:
     assumed_link: Link = SERVER_LINK
     guest_links: tuple[Link, ...] = (Link(50, 50),)
     gossip_mbit: float = 0.0
+    costs: Costs = ASSUMED_COSTS
 
 
 THREE_SERVERS = Setup()
@@ -123,18 +148,19 @@ def scale_limits() -> Iterator[None]:
         yield
 
 
-async def offload_slowly(size: float, work: Callable[..., Any], /, *args: Any) -> Any:
-    """Run blocking work in the event loop, and let merges and screening take `size` times as long as with `10b`."""
+async def offload_slowly(costs: Costs, work: Callable[..., Any], /, *args: Any) -> Any:
+    """Run blocking work in the event loop, and let merges and screening take as long as `costs` says."""
     name = getattr(work, "__name__", "")
     if name == "_insert_within_budget" and args[0]:
         blobs = work.__self__._ledger.store.blobs  # type: ignore[attr-defined]
         for record, delta in args[0]:  # `Ledger.insert` stores the deltas first, and peers can then download them.
             blobs.put_verified(record.body.delta_hash, delta)
-        await asyncio.sleep(size * MERGE_S)
+        await asyncio.sleep(costs.merge_s)
     elif name in ("adopt", "publish_aggregate"):
-        await asyncio.sleep(size * MERGE_S)
+        await asyncio.sleep(costs.merge_s)
     elif name == "_screen":
-        await asyncio.sleep(size * CLOSE_S)
+        _, _, cohort, *_ = args
+        await asyncio.sleep(costs.close_s + costs.close_s_per_update * len(cohort))
     return work(*args)
 
 
@@ -207,9 +233,8 @@ class PublicSwarm:
         admin = self.aggregators[0].admin
         assert admin is not None
         for aggregator in self.aggregators[1:]:
-            await asyncio.sleep(
-                self.rng.uniform(0, self._setup.round_s)
-            )  # An aggregator's rounds begin when it is named.
+            # An aggregator's rounds begin when it is named.
+            await asyncio.sleep(self.rng.uniform(0, self._setup.round_s))
             await admin.apply(AddSealer(aggregator.id))
         await asyncio.sleep(5 * self._gossip.period_s)
         self.spawn(self._watch_lags())
@@ -262,7 +287,7 @@ class PublicSwarm:
             rng=rng,
             admin_key=ADMIN_KEY if index == 0 else None,
             gossip=self._gossip,
-            offload=partial(offload_slowly, setup.num_parameters / NUM_PARAMETERS),
+            offload=partial(offload_slowly, setup.costs),
         )
         # A header does not shrink with the model, and must not cost the aggregator slots.
         update_ratio = Selection().count_bytes(len(self.theta0)) / Selection().count_bytes(setup.num_parameters)
@@ -338,6 +363,34 @@ class PublicSwarm:
         guest = SimulatedGuest(await self.start_node(has_weights=False, needs_slot=True), self.model)
         self.guests.append(guest)
         await guest.train()
+
+    async def measure_delays_s(self, duration_s: float) -> list[float]:
+        """Return the delay of each update that the guests hand over during the next `duration_s`.
+
+        That is the time from the end of its round until its guest trains on weights that hold it, or a later update.
+        This returns once all those updates have come back, but after at most twice `duration_s`. An update that has not
+        come back by then counts with the time that it has taken so far.
+        """
+        loop = asyncio.get_running_loop()
+        costs = self._setup.costs
+        deadline_s = loop.time() + 2 * duration_s
+        timers: list[asyncio.Task[float]] = []
+
+        async def time_update(node: Node, seq: int) -> float:
+            start_s = loop.time()
+            async with give_up_after(deadline_s - start_s):
+                await node.admission.wait_for(lambda: node.ledger.records.find_max_seq(node.id) >= seq)
+            return costs.publish_s + loop.time() - start_s + costs.rebase_s
+
+        def start_timer(node: Node, record: Record) -> None:
+            timers.append(self.spawn(time_update(node, record.body.seq)))
+
+        for guest in self.guests:
+            guest.on_submit = partial(start_timer, guest.node)
+        await asyncio.sleep(duration_s)
+        for guest in self.guests:
+            guest.on_submit = None
+        return await asyncio.gather(*timers)
 
     async def time_newcomer(self) -> float:
         """Start a node with nothing, and return the seconds until it has all aggregates that the founder has."""

@@ -36,7 +36,7 @@ from testbed.simulator import run_in_virtual_time
 from testbed.simulator.fixtures import make_update
 from testbed.simulator.guests import get_aggregator, get_guest
 from testbed.simulator.hostile_guests import connect, hold_permit
-from testbed.simulator.public_swarm import SCALE, PublicSwarm, Setup, scale_limits
+from testbed.simulator.public_swarm import ASSUMED_COSTS, NUM_PARAMETERS, SCALE, PublicSwarm, Setup, scale_limits
 
 GB_PER_DAY = "GB per day"
 ROUND_S = 300.0
@@ -54,6 +54,7 @@ ONE_PC = Setup(
     assumed_link=HOME_LINK,
     guest_links=GUEST_LINKS,
     gossip_mbit=0.2,
+    costs=ASSUMED_COSTS.scale(PRESET.family.num_parameters / NUM_PARAMETERS),
 )
 GOSSIP_SLOWDOWN = 20
 GOSSIP = GossipConfig(period_s=GOSSIP_SLOWDOWN * GossipConfig().period_s)
@@ -70,12 +71,12 @@ class Traffic(NamedTuple):
     upload: float
 
 
-def read_traffic(swarm: PublicSwarm, nodes: Sequence[Node]) -> list[Traffic]:
+def read_traffic(swarm: PublicSwarm, nodes: Sequence[Node], gossip_slowdown: int = GOSSIP_SLOWDOWN) -> list[Traffic]:
     traffic = []
     for node in nodes:
         transport = swarm.network.transports[node.id]
         received, sent = (
-            counts.total() + (GOSSIP_SLOWDOWN - 1) * counts["gossip"]
+            counts.total() + (gossip_slowdown - 1) * counts["gossip"]
             for counts in (transport.received_bytes, transport.sent_bytes)
         )
         traffic.append(Traffic(received, sent))

@@ -1,0 +1,147 @@
+"""Simulate how late the guests' work comes back to them, with one aggregator on a home line.
+
+The links are those of `one_pc`, but the aggregator does not train. The nodes compute for as long as this machine takes
+(`costs`), and the aggregator's passes take as long as `plan` estimates for a GPU. Nodes compare their records five
+times less often than by default, which keeps the simulation short and can only add to the delay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import statistics
+import tempfile
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import NamedTuple
+
+from benchmarks.common.report import Report
+from benchmarks.swarm.public_run_parts.costs import measure_host_costs
+from benchmarks.swarm.public_run_parts.one_pc import GB_PER_DAY, ONE_PC, ROUND_S, count_used, read_traffic
+from spikemesh.lm.plan.aggregator import estimate_device_s
+from spikemesh.lm.plan.rules_of_thumb import GPU_FLOP_PER_S, guess_tokens_per_s
+from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.run.costs.usage import DAY_S
+from spikemesh.swarm.crdt.aggregates import compute_default_round_s
+from spikemesh.swarm.sync.gossip import GossipConfig
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.guests import get_aggregator
+from testbed.simulator.public_swarm import Costs, PublicSwarm, Setup, scale_limits
+
+GOSSIP_SLOWDOWN = 5
+GOSSIP = GossipConfig(period_s=GOSSIP_SLOWDOWN * GossipConfig().period_s)
+
+WARM_UP_ROUNDS = 6
+MEASURED_ROUNDS = 6
+
+MIN_USED_SHARE = 0.95
+MAX_UPLOAD_GB_PER_DAY = 50.0
+MAX_DEFAULT_ROUND_MINUTES = 50.0
+
+
+class Row(NamedTuple):
+    """A swarm, and the mean delay in rounds that it should stay below. `round_s` is None for the default."""
+
+    name: str
+    preset: str
+    num_guests: int
+    round_s: float | None
+    max_delay: float
+
+
+ROWS = (
+    Row("1b_50", preset="1b", num_guests=50, round_s=ROUND_S, max_delay=0.2),
+    Row("1b_200", preset="1b", num_guests=200, round_s=ROUND_S, max_delay=0.4),
+    Row("10b_150", preset="10b", num_guests=150, round_s=None, max_delay=0.4),
+)
+
+
+class Measurement(NamedTuple):
+    """What a swarm does once it has settled in.
+
+    Attributes:
+        num_guests: The guests that have a slot.
+        delay: The mean over their updates, in rounds.
+        used_share: The updates in aggregates, as a share of one per guest and round.
+        download_gb_per_day, upload_gb_per_day: The aggregator's traffic, with headers and with the default gossip.
+    """
+
+    num_guests: int
+    delay: float
+    used_share: float
+    download_gb_per_day: float
+    upload_gb_per_day: float
+
+
+async def simulate(setup: Setup, num_guests: int, num_rounds: int = MEASURED_ROUNDS) -> Measurement:
+    """Measure a swarm with one aggregator. Guests for which it has no slot are left out, since they only wait."""
+    async with PublicSwarm(setup, gossip=GOSSIP) as swarm:
+        num_guests = min(num_guests, get_aggregator(swarm.aggregators[0]).queue.slots.capacity)
+        await swarm.add_guests(num_guests)
+        await asyncio.sleep(WARM_UP_ROUNDS * setup.round_s)
+
+        duration_s = num_rounds * setup.round_s
+        delays_s = swarm.spawn(swarm.measure_delays_s(duration_s))
+        num_used_before = count_used(swarm)
+        (before,) = read_traffic(swarm, swarm.aggregators, GOSSIP_SLOWDOWN)
+        await asyncio.sleep(duration_s)
+        num_used = count_used(swarm) - num_used_before
+        (after,) = read_traffic(swarm, swarm.aggregators, GOSSIP_SLOWDOWN)
+
+        to_daily_gb = DAY_S / duration_s / 1e9
+        return Measurement(
+            num_guests=num_guests,
+            delay=statistics.mean(await delays_s) / setup.round_s,
+            used_share=num_used / (num_guests * num_rounds),
+            download_gb_per_day=(after.download - before.download) * to_daily_gb,
+            upload_gb_per_day=(after.upload - before.upload) * to_daily_gb,
+        )
+
+
+def estimate_passes_s(preset: Preset) -> float:
+    """Estimate how long a GPU computes for one cohort."""
+    return estimate_device_s(preset, guess_tokens_per_s(preset.family.num_parameters, GPU_FLOP_PER_S))
+
+
+def make_setup(row: Row, costs_per_parameter: Costs) -> Setup:
+    preset = load_preset(row.preset)
+    num_parameters = preset.family.num_parameters
+    host_costs = costs_per_parameter.scale(num_parameters)
+    return replace(
+        ONE_PC,
+        num_parameters=num_parameters,
+        round_s=row.round_s or compute_default_round_s(num_parameters, num_aggregators=1),
+        costs=replace(host_costs, close_s=host_costs.close_s + estimate_passes_s(preset)),
+    )
+
+
+def report_row(report: Report, row: Row, setup: Setup) -> None:
+    report.begin(row.name)
+    with scale_limits():
+        result = run_in_virtual_time(simulate(setup, row.num_guests))
+
+    name = row.name
+    is_default = row.round_s is None
+    max_minutes = MAX_DEFAULT_ROUND_MINUTES if is_default else None
+    report.at_most(f"{name}.round", setup.round_s / 60, "min", target=max_minutes, note="default" if is_default else "")
+    report.at_least(f"{name}.guests", result.num_guests, "guests", target=row.num_guests, note="have a slot")
+    note = "from the end of a guest's round until it trains on the result"
+    report.at_most(f"{name}.delay", result.delay, "rounds", target=row.max_delay, note=note)
+    note = "of one update per slot and round"
+    report.at_least(f"{name}.used", result.used_share, "share", target=MIN_USED_SHARE, note=note)
+    max_upload = None if is_default else MAX_UPLOAD_GB_PER_DAY
+    report.at_most(f"{name}.upload", result.upload_gb_per_day, GB_PER_DAY, target=max_upload, note="of the aggregator")
+    report.record(f"{name}.download", result.download_gb_per_day, GB_PER_DAY, note="of the aggregator")
+
+
+def measure_delay(report: Report) -> None:
+    preset = load_preset("1b")
+    report.begin("the costs of computing")
+    with tempfile.TemporaryDirectory() as folder:
+        costs = measure_host_costs(preset, Path(folder))
+    for name, seconds in asdict(costs).items():
+        report.record(f"costs.{name}", seconds, "s", note="of `1b` on this machine; `10b` is scaled by its size")
+    report.record("costs.passes_s", estimate_passes_s(preset), "s", note="of `1b`, estimated for a GPU")
+
+    costs_per_parameter = costs.scale(1 / preset.family.num_parameters)
+    for row in ROWS:
+        report_row(report, row, make_setup(row, costs_per_parameter))

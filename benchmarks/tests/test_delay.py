@@ -1,0 +1,39 @@
+"""The simulated delay responds to its costs by as much as they take."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from benchmarks.swarm.public_run_parts.costs import measure_host_costs
+from benchmarks.swarm.public_run_parts.delay import Measurement, simulate
+from benchmarks.swarm.public_run_parts.one_pc import ONE_PC, ROUND_S
+from spikemesh.lm.presets import load_preset
+from testbed.simulator import run_in_virtual_time
+from testbed.simulator.public_swarm import Costs, scale_limits
+
+pytestmark = pytest.mark.long
+
+
+def simulate_two_guests(costs: Costs) -> Measurement:
+    with scale_limits():
+        return run_in_virtual_time(simulate(replace(ONE_PC, costs=costs), num_guests=2, num_rounds=3))
+
+
+def test_each_cost_adds_to_the_delay() -> None:
+    free = simulate_two_guests(Costs(close_s=0.0, merge_s=0.0))
+    costly = simulate_two_guests(
+        Costs(close_s=20.0, close_s_per_update=10.0, merge_s=15.0, publish_s=9.0, rebase_s=7.0)
+    )
+    assert free.used_share == costly.used_share == 1
+    assert free.delay > 1 / 8, "that is the least upload margin"
+    # The aggregator and the guest both merge the aggregate.
+    added_s = 20.0 + 2 * 10.0 + 2 * 15.0 + 9.0 + 7.0
+    assert (costly.delay - free.delay) * ROUND_S == pytest.approx(added_s, abs=5.0)
+
+
+def test_costs_can_be_measured(tmp_path: Path) -> None:
+    costs = measure_host_costs(load_preset("tiny"), tmp_path)
+    assert min(costs.merge_s, costs.publish_s, costs.rebase_s) > 0
