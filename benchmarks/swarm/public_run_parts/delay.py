@@ -30,7 +30,9 @@ from testbed.simulator.public_swarm import Costs, PublicSwarm, Setup, scale_limi
 GOSSIP_SLOWDOWN = 5
 GOSSIP = GossipConfig(period_s=GOSSIP_SLOWDOWN * GossipConfig().period_s)
 
-WARM_UP_ROUNDS = 6
+WARM_UP_ROUNDS = 18
+"""A new guest has an allowance for relaying that it has not earned. While that lasts, the aggregator uploads less."""
+
 MEASURED_ROUNDS = 6
 
 MIN_USED_SHARE = 0.95
@@ -122,7 +124,8 @@ def report_row(report: Report, row: Row, setup: Setup) -> None:
     name = row.name
     is_default = row.round_s is None
     max_minutes = MAX_DEFAULT_ROUND_MINUTES if is_default else None
-    report.at_most(f"{name}.round", setup.round_s / 60, "min", target=max_minutes, note="default" if is_default else "")
+    note = "the default" if is_default else "set by the organizer"
+    report.at_most(f"{name}.round", setup.round_s / 60, "min", target=max_minutes, note=note)
     report.at_least(f"{name}.guests", result.num_guests, "guests", target=row.num_guests, note="have a slot")
     note = "from the end of a guest's round until it trains on the result"
     report.at_most(f"{name}.delay", result.delay, "rounds", target=row.max_delay, note=note)
