@@ -120,7 +120,7 @@ class Ledger:
         """Why the node takes only decisions for now, and neither records nor manifests. Normally it is None."""
         self.recent_replicas = RecentReplicas()
         self._lost_deltas: list[bytes] = []
-        """The hashes of the tail's deltas that were found to be lost since the last `check_blobs`."""
+        """The hashes of the tail's deltas that were found to be lost, until `take_lost_deltas` returns them."""
 
         saved = SavedLedger.read(store.get_value, store.records())
         self.sum_check = saved.decode_sum_check()
@@ -325,6 +325,10 @@ class Ledger:
         self._require_blobs(self.manifest.signed)
         if not all(self.store.blobs.has(record.body.delta_hash) for record in self.records.tail.values()):
             self.recompute()
+        return self.take_lost_deltas()
+
+    def take_lost_deltas(self) -> list[bytes]:
+        """Return the hashes of the tail's deltas that are known to be lost, each only once. This does not block."""
         lost = self._lost_deltas
         self._lost_deltas = []
         return lost

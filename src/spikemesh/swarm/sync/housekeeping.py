@@ -31,10 +31,10 @@ class Housekeeping:
         context = self._context
         ledger = context.ledger
         next_strays_s = context.clock.monotonic_s()
+        # Report what was lost at the start before waiting for anything, because the node may stop at once.
+        self._report_lost(ledger.take_lost_deltas())
         while True:
-            for digest in await context.admission.change(ledger.check_blobs):
-                effect = "Its update is left out until a peer or a bucket delivers it again"
-                context.events.emit(describe_damaged_file(ledger.name_blob(digest), effect))
+            self._report_lost(await context.admission.change(ledger.check_blobs))
             await context.clock.sleep(PERIOD_S)
 
             if context.clock.monotonic_s() >= next_strays_s:
@@ -42,3 +42,8 @@ class Housekeeping:
                 strays = await context.offload(ledger.find_strays)
                 await context.admission.change(ledger.collect_garbage, strays)
             await context.admission.change(ledger.archive.count_further_back, NUM_COUNTED_DELTAS)
+
+    def _report_lost(self, digests: list[bytes]) -> None:
+        effect = "Its update is left out until a peer or a bucket delivers it again"
+        for digest in digests:
+            self._context.events.emit(describe_damaged_file(self._context.ledger.name_blob(digest), effect))
