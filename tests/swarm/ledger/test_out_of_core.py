@@ -105,6 +105,7 @@ def test_ledger_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:
 
     small = 12 * CHUNK_COORDINATES
     large = 60 * CHUNK_COORDINATES
+    measure_peak_bytes(CHUNK_COORDINATES)  # The first call also fills caches, which would count as growth.
     assert measure_peak_bytes(large) - measure_peak_bytes(small) < 0.1 * (large - small)
 
 
