@@ -69,7 +69,7 @@ BELOW_LEDGER = "utils.coordinates utils.files swarm.crdt swarm.codec swarm.store
 BELOW_SYNC = f"{BELOW_LEDGER} swarm.transport swarm.clock swarm.events swarm.identity swarm.ledger"
 LEARNER_PARTS = "diloco.loss_requests diloco.round_length diloco.mirror diloco.drift_correction"
 LEARNER = f"diloco.learner {LEARNER_PARTS}"
-PUBLIC_SHARED = "public.protocol public.signs public.limits public.reasons"
+PUBLIC_SHARED = "public.protocol public.fragments public.signs public.limits public.reasons"
 PUBLIC = f"public public.guest public.aggregator public.screening {PUBLIC_SHARED}"
 LM = "lm lm.tokenizer lm.data"
 SPIKING = "models.spiking.layers models.spiking.model models.spiking.inference models.spiking.pretrained"
@@ -161,6 +161,7 @@ LAYERS: Mapping[str, Layer] = {
     "public.protocol": _layer(
         "messages know neither side", "swarm.crdt swarm.codec swarm.sync swarm.transport", "msgspec"
     ),
+    "public.fragments": _layer("fragments are plain arithmetic", "utils.coordinates"),
     "public.signs": _layer("a format needs only arrays", "utils.files", "numpy"),
     "public.limits": _layer("the limits are plain arithmetic", "swarm.crdt swarm.codec public.protocol"),
     "public.reasons": _layer("`status` must start quickly"),

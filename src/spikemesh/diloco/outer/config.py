@@ -7,6 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from spikemesh.swarm.codec.records import ROUND_S_RANGE
+from spikemesh.swarm.crdt.records import MAX_FRAGMENTS
 from spikemesh.utils.config import BaseConfig
 
 
@@ -23,6 +24,11 @@ class OuterConfig(BaseConfig, frozen=True, kw_only=True):
         Meta(ge=0, le=ROUND_S_RANGE[1], description="Seconds in a guest's round. 0 chooses by traffic."),
     ] = 0.0
     """The length that a run starts with. `compute_round_s` returns the current one."""
+    fragments: Annotated[
+        int,
+        Meta(ge=0, le=MAX_FRAGMENTS, description="Parts in which a guest sends the model. 0 chooses by its size."),
+    ] = 0
+    """The genesis has the number that was chosen."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -39,6 +39,7 @@ from spikemesh.swarm.crdt.records import (
     MAX_COUNTER,
     MAX_CREDITED_WORKERS,
     MAX_EARLIER_DATASETS,
+    MAX_FRAGMENTS,
     Ancestry,
     Scalar,
 )
@@ -240,12 +241,13 @@ def _find_body_problems(body: Update) -> Iterator[str]:
         yield f"loss_change must be finite, got {body.loss_change}"
     if body.delay is not None and not 0 <= body.delay < math.inf:
         yield f"delay must be finite and not negative, got {body.delay}"
+    yield from check_range("fragment", body.fragment, 0, MAX_FRAGMENTS - 1)
 
 
 def _find_aggregate_problems(body: Update) -> Iterator[str]:
     if body.aggregate is None:
         return
-    yield from check_range("number of an aggregate's entries", len(body.aggregate), 1, MAX_AGGREGATE_ENTRIES)
+    yield from check_range("number of an aggregate's entries", len(body.aggregate), 0, MAX_AGGREGATE_ENTRIES)
     if not is_strictly_ascending([entry.key for entry in body.aggregate]):
         yield "the keys of an aggregate must be strictly ascending"
     if body.proof is not None:
@@ -318,6 +320,8 @@ def _find_budget_problems(genesis: Genesis) -> Iterator[str]:
 
 
 def _find_round_problems(genesis: Genesis) -> Iterator[str]:
+    max_fragments = min(MAX_FRAGMENTS, max(1, genesis.num_coordinates)) if genesis.is_public else 1
+    yield from check_range("number of fragments", genesis.num_fragments, 1, max_fragments)
     if genesis.round_s is None:
         return
     shortest_s, longest_s = ROUND_S_RANGE

@@ -18,8 +18,26 @@ MIN_AGGREGATE_FRACTION = 0.15
 DOWNLOAD_BYTES_PER_DAY = 24e9
 """By default, all aggregates of a day together have this size. Each node downloads them."""
 
+GUEST_BYTES_PER_MONTH = 600e9
+"""With default rounds, a guest that trains all month moves at most this much, in both directions and with relaying."""
+
 MIN_ROUND_S = 2.0
 """In a shorter round, the fixed costs of publishing an update would leave little time for training."""
+
+DEFAULT_FRAGMENTS = 8
+"""With more, the fixed costs of each fragment would outweigh the shorter delay."""
+
+MIN_FRAGMENT_COORDINATES = 1_000_000
+MIN_FRAGMENT_S = 2.0
+"""Smaller or more frequent fragments would not come back sooner, because latency takes most of their time."""
+
+
+def choose_num_fragments(num_coordinates: int, round_s: float | None = None) -> int:
+    """Return the default number of fragments. `round_s` is the length of a round, if the organizer has set it."""
+    count = min(DEFAULT_FRAGMENTS, num_coordinates // MIN_FRAGMENT_COORDINATES)
+    if round_s:
+        count = min(count, int(round_s / MIN_FRAGMENT_S))
+    return max(1, count)
 
 
 def compute_aggregate_fraction(num_aggregators: int) -> float:

@@ -32,10 +32,13 @@ MAX_BUDGET_TOKENS = 10**15
 MAX_AGGREGATE_ENTRIES = 256
 """The most guests that one aggregate lists."""
 
+MAX_FRAGMENTS = 16
+"""The most fragments into which a public run cuts its model."""
+
 Scalar = bool | int | float | str
 
 
-FORMAT = 6
+FORMAT = 7
 """The format version of records, deltas, accumulators and the genesis. It never changes during a run."""
 
 
@@ -97,6 +100,8 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         round_tokens: The number of tokens in one round of one member. It is None exactly if `budget_tokens` is.
         round_s: The length of the guests' rounds in a public run. None stands for a default, which depends on the size
             of the model and on the number of aggregators.
+        num_fragments: The number of parts of the model that guests send, and aggregators publish, one after the other
+            in each round. It is 1 in a private run.
         model: The model configuration.
         model_files: Further data of the model, such as its tokenizer. It is never code.
         reference_losses: What the founder's code for the model has computed on fixed inputs.
@@ -124,6 +129,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     budget_tokens: int | None = None
     round_tokens: int | None = None
     round_s: float | None = None
+    num_fragments: int = 1
     model: dict[str, Scalar]
     model_files: bytes = b""
     reference_losses: tuple[float, ...] = ()
@@ -156,15 +162,15 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class AggregateEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
-    """What one guest has contributed to an aggregate, and what the aggregator thinks of that guest.
+    """What one guest has contributed to a round of aggregates, and what the aggregator thinks of that guest.
 
     Attributes:
         key: The guest's public key.
         seq: The sequence number of the guest's newest update that the aggregator has judged.
         round: The round that produced that update.
-        num_updates: How many of the guest's updates the aggregate contains. If it is 0, the entry only reports that the
-            guest is no longer established.
-        num_tokens: The number of tokens that those updates count for, which may be fewer than they claim.
+        num_updates: For how many rounds the entry credits the guest, however many fragments it has delivered in them.
+            If it is 0, the entry only reports that the guest is no longer established.
+        num_tokens: The number of tokens that those rounds count for, which may be fewer than the guest claims.
         name: The guest's display name, cut to 32 bytes of UTF-8. It is untrusted text.
         reputation: A moving average of the scores of the guest's updates. It is near 0 for noise.
         is_established: Whether the guest has earned enough reputation to be free of the limits on new keys.
@@ -199,15 +205,16 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         run_id: Hash of the run's genesis.
         signer: The public key that signs this update.
         proof: The signer's invite, if it has one.
-        aggregate: Set if the signer is an aggregator and the delta is the sum of its guests' updates. It lists them by
-            ascending key. `seq` and `round` then count the signer's aggregates, and `num_tokens` is the total of the
-            entries.
+        aggregate: Set if the signer is an aggregator and the delta combines its guests' updates of one fragment. It is
+            empty, except in the aggregate that ends a round. That one lists by ascending key the guests whose work is
+            in it or in the signer's aggregates since the last list, and `num_tokens` is the total of its entries.
         rollback_id: A number that changes whenever the admin rolls the model back, as of the start of the round. An
             unsealed update with an outdated one was trained on discarded weights, and does not count.
         weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.
         delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.
         delta_bytes: Size of the encoded delta.
         seq: The number of this update among those of the node that trained it, counted from 1. It need not be unique.
+            A guest's updates and an aggregator's aggregates each have one for every fragment.
         round: The round that produced the delta, among those of the node that trained it, counted from 1.
         clock: A Lamport clock, which exceeds that of every update that the signer had merged. It orders the history.
         version_vector: For each other worker, the sequence number of the newest update that the signer had received, as
@@ -220,6 +227,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         disagrees: Whether the worker's updates point another way than the others', which suggests different data.
         delay: Set by a guest. It is for how many rounds the guest trains on before it has merged the aggregate with its
             update, as measured during this round. An aggregator takes shorter steps if its guests report a long delay.
+        fragment: The index of the fragment that a guest's update or an aggregate changes. It is 0 for a member.
     """
 
     run_id: bytes
@@ -241,11 +249,17 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
     loss_change: float | None = None
     disagrees: bool = False
     delay: float | None = None
+    fragment: int = 0
 
     @property
     def worker(self) -> bytes:
         """The key of the node that trained the update, or for an aggregate `derive_aggregate_key(signer)`."""
         return self.signer if self.aggregate is None else derive_aggregate_key(self.signer)
+
+    @property
+    def ends_round(self) -> bool:
+        """False for an aggregate that leaves it to a later one to list its guests."""
+        return self.aggregate is None or bool(self.aggregate)
 
     @property
     def counts(self) -> dict[bytes, int]:
