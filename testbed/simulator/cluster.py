@@ -229,6 +229,10 @@ class FakeOuterOptimizer:
         return len(self._trainer.base)
 
     @property
+    def live(self) -> Vector:
+        return self._trainer.live
+
+    @property
     def merged(self) -> Vector:
         return self._trainer.base
 
@@ -246,14 +250,18 @@ class FakeOuterOptimizer:
         result = self._trainer.compute_update(num_workers, staleness)
         return dataclasses.replace(result, num_tokens=max(result.num_tokens, num_tokens))
 
-    def end_round(self, max_change: float) -> int:
-        self._trainer.updates.append((0, 0.0))
+    @property
+    def num_rounds(self) -> int:
         return len(self._trainer.updates)
 
-    def extract(self, take: Callable[[npt.NDArray[np.float32]], object]) -> Iterator[object]:
+    def end_round(self, max_change: float) -> None:
+        self._trainer.updates.append((0, 0.0))
+
+    def extract(self, take: Callable[[npt.NDArray[np.float32]], object], span: slice) -> Iterator[object]:
         trainer = self._trainer
-        sent = take(trainer.live - trainer.base)
-        trainer.live = trainer.base.copy()
+        sent = take(trainer.live[span] - trainer.base[span])
+        trainer.live = trainer.live.copy()
+        trainer.live[span] = trainer.base[span]
         yield sent
 
     def check_loss(self, result: RoundResult, evaluate: object) -> None:

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from spikemesh.errors import DataUnavailable
 from spikemesh.public.aggregator.aggregator import Aggregator
 from spikemesh.public.extension import PublicExtension
+from spikemesh.public.fragments import split_model
 from spikemesh.public.guest.guest import Guest
 from spikemesh.public.guest.rounds import GuestRounds
 from spikemesh.public.guest.state import Obstacle, Training, Waiting
@@ -39,6 +40,7 @@ SIGNAL = 0.4
 """The size of the true gradient in an honest update, relative to its noise. More would make guests look alike."""
 
 ALL_GROUPS = Selection()
+ALL_COORDINATES = slice(None)
 
 
 class QuadraticModel:
@@ -74,10 +76,13 @@ class QuadraticModel:
         self.num_gradients += 1
         return theta[:] - self._optimum
 
-    def make_changes(self, theta: Vector, seed: int, signal: float = SIGNAL) -> npt.NDArray[np.float32]:
-        """Return the changes of training at `theta` [A]. A `signal` of 0 is noise, and a negative one harm."""
-        noise = np.random.default_rng(seed).standard_normal(len(self._optimum), np.float32)
-        return np.float32(STEP_SIZE) * (np.float32(signal) * np.sign(self._optimum - theta[:]) + noise)
+    def make_changes(
+        self, theta: Vector, seed: int, signal: float = SIGNAL, span: slice = ALL_COORDINATES
+    ) -> npt.NDArray[np.float32]:
+        """Return how training changes `span` of `theta` [A]. A `signal` of 0 is noise, and a negative one harm."""
+        downhill = np.sign(self._optimum[span] - theta[span])
+        noise = np.random.default_rng(seed).standard_normal(len(downhill), np.float32)
+        return np.float32(STEP_SIZE) * (np.float32(signal) * downhill + noise)
 
     def make_delta(self, theta: Vector, seed: int, signal: float = SIGNAL) -> bytes:
         """Return such changes as the encoded delta of a member."""
@@ -120,31 +125,39 @@ class SimulatedGuest:
 
     Attributes:
         signal: See `QuadraticModel.make_changes`.
-        on_submit: Is called with each update that this guest hands to its node.
+        steps_per_round: How often it can hand over a fragment.
+        on_submit: Is called with each fragment that this guest hands to its node.
     """
 
     def __init__(self, node: Node, model: QuadraticModel, *, signal: float = SIGNAL) -> None:
         self.node = node
         self._model = model
         self.signal = signal
+        self.steps_per_round = 32
         self.on_submit: Callable[[Record], None] | None = None
+        genesis = node.ledger.genesis
+        self._fragments = split_model(genesis.tensors, genesis.num_fragments)
 
     @property
     def num_used(self) -> int:
         """The number of this guest's updates in the aggregates that its node has."""
         return self.node.ledger.records.count_credit(self.node.id).num_updates
 
-    async def submit(self, **fields: Any) -> Record:
-        """End a round, and return its update without waiting for its delivery. `fields` replace those of the update."""
+    async def submit(self, fragment: int = 0, **fields: Any) -> Record:
+        """Hand over a fragment, and return it without waiting for its delivery. `fields` replace those of its body."""
         node = self.node
         ledger = node.ledger
         guest = get_guest(node)
-        assert guest.outbox.unsent is None
+        assert all(record.body.fragment != fragment for record in guest.outbox.unsent)
         newest = guest.outbox.newest
-        seq = 1 if newest is None else newest.body.seq + 1
-        seed = int.from_bytes(blake3(node.id + seq.to_bytes(8)).digest(8))
+        seq = 1
+        if newest is not None:
+            seq = newest.body.seq if fragment > newest.body.fragment else newest.body.seq + 1
+        seed = int.from_bytes(blake3(node.id + (seq + (fragment << 32)).to_bytes(8)).digest(8))
         selection = select_groups(ledger.num_coordinates, guest.max_bytes, seq)
-        delta = self._model.make_signs(ledger.materialize(ledger.replica.accumulator), seed, self.signal, selection)
+        theta = ledger.materialize(ledger.replica.accumulator)
+        changes = self._model.make_changes(theta, seed, self.signal, self._fragments[fragment].span)
+        delta = to_signs(changes, selection)
         update = Update(
             run_id=ledger.run_id,
             signer=node.id,
@@ -156,6 +169,7 @@ class SimulatedGuest:
             round=seq,
             num_tokens=ledger.genesis.round_tokens or 1,
             name=node.name,
+            fragment=fragment,
         )
         record = sign_record(replace(update, **fields), node.context.identity.private_key)
         await guest.deliver(record, delta)
@@ -164,15 +178,23 @@ class SimulatedGuest:
         return record
 
     async def train(self, num_rounds: float = math.inf) -> None:
-        """Submit an update whenever one is due, for `num_rounds` or until canceled."""
-        node = self.node
-        guest = get_guest(node)
+        """Submit each fragment whenever it is due, for `num_rounds` or until canceled."""
+        guest = get_guest(self.node)
         guest.set_training(True)
-        num_completed = 0
-        while num_completed < num_rounds:
-            poll_s = guest.round_s / 32
-            while not isinstance(guest.state, Training) or guest.state.due_s - node.clock.boottime_s() > poll_s:
-                await node.clock.sleep(poll_s)
-            await self.submit()
-            num_completed += 1
+        num_submitted = 0
+        while num_submitted < num_rounds * guest.num_fragments:
+            await self.submit(await self._wait_until_due())
+            num_submitted += 1
         guest.set_training(False)
+
+    async def _wait_until_due(self) -> int:
+        """Return the next fragment, at most one step before it is due."""
+        guest = get_guest(self.node)
+        clock = self.node.clock
+        while True:
+            step_s = guest.round_s / self.steps_per_round
+            if isinstance(guest.state, Training):
+                due_s = min(guest.state.due_s)
+                if due_s - clock.boottime_s() <= step_s:
+                    return guest.state.due_s.index(due_s)
+            await clock.sleep(step_s)

@@ -34,7 +34,7 @@ from spikemesh.run.config.link import Link
 from spikemesh.run.download.initial_weights import download_initial_weights
 from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import PART_BYTES, compute_run_id
-from spikemesh.swarm.crdt import BlobRef, Manifest, Record
+from spikemesh.swarm.crdt import BlobRef, Manifest, Record, Update
 from spikemesh.swarm.crdt.aggregates import compute_default_round_s
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger.ledger import Ledger
@@ -48,7 +48,7 @@ from testbed.simulator.bandwidth import LimitedNetwork, LimitedTransport
 from testbed.simulator.clock import VirtualClock
 from testbed.simulator.disk import MemoryBlobs, MemoryStore
 from testbed.simulator.fixtures import ADMIN_KEY, make_identity, peer_id
-from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest
+from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest, get_guest
 
 SCALE = 8192
 NUM_PARAMETERS = 680_617_740
@@ -78,18 +78,20 @@ NUM_COORDINATES = NUM_PARAMETERS // SCALE
 
 @dataclass(frozen=True, kw_only=True)
 class Costs:
-    """How long the nodes' computing takes.
+    """How long the nodes' computing takes for one fragment.
 
     Attributes:
         close_s: For an aggregator to screen a cohort and to compute its aggregate.
         close_s_per_update: What each update of the cohort adds to that.
+        gradient_s: What the gradient adds to the first cohort of each round.
         merge_s: For a node to merge an aggregate or to adopt a manifest. It announces neither before that.
-        publish_s: For a guest to compress its update and to save its state.
+        publish_s: For a guest to take the signs out of its weights.
         rebase_s: For a guest to bring new merged weights into the weights that it trains.
     """
 
     close_s: float
     close_s_per_update: float = 0.0
+    gradient_s: float = 0.0
     merge_s: float
     publish_s: float = 0.0
     rebase_s: float = 0.0
@@ -116,6 +118,7 @@ class Setup:
     num_parameters: int = NUM_PARAMETERS
     num_aggregators: int = NUM_AGGREGATORS
     round_s: float = ROUND_S
+    num_fragments: int = 1
     aggregator_link: Link = SERVER_LINK
     assumed_link: Link = SERVER_LINK
     guest_links: tuple[Link, ...] = (Link(50, 50),)
@@ -160,7 +163,8 @@ async def offload_slowly(costs: Costs, work: Callable[..., Any], /, *args: Any) 
         await asyncio.sleep(costs.merge_s)
     elif name == "_screen":
         _, _, cohort, *_ = args
-        await asyncio.sleep(costs.close_s + costs.close_s_per_update * len(cohort))
+        gradient_s = costs.gradient_s if cohort[0].update.fragment == 0 else 0.0
+        await asyncio.sleep(gradient_s + costs.close_s + costs.close_s_per_update * len(cohort))
     return work(*args)
 
 
@@ -203,6 +207,7 @@ class PublicSwarm:
         self.genesis = replace(
             PUBLIC_GENESIS,
             round_s=setup.round_s,
+            num_fragments=setup.num_fragments,
             tensors=(TensorSpec("w", (num_coordinates,), num_coordinates, False),),
             init_hash=blake3(self._initial_weights).digest(),
             init_bytes=len(self._initial_weights),
@@ -365,25 +370,26 @@ class PublicSwarm:
         await guest.train()
 
     async def measure_delays_s(self, duration_s: float) -> list[float]:
-        """Return the delay of each update that the guests hand over during the next `duration_s`.
+        """Return the delay of each fragment that the guests hand over during the next `duration_s`.
 
-        That is the time from the end of its round until its guest trains on weights that hold it, or a later update.
-        This returns once all those updates have come back, but after at most twice `duration_s`. An update that has not
-        come back by then counts with the time that it has taken so far.
+        That is the time from when its guest takes it out of the weights until it trains on weights that hold it. This
+        returns once all those fragments have come back, but after at most twice `duration_s`. One that has not come
+        back by then counts with the time that it has taken so far.
         """
         loop = asyncio.get_running_loop()
         costs = self._setup.costs
         deadline_s = loop.time() + 2 * duration_s
         timers: list[asyncio.Task[float]] = []
 
-        async def time_update(node: Node, seq: int) -> float:
+        async def time_update(node: Node, update: Update) -> float:
+            pending = get_guest(node).pending
             start_s = loop.time()
             async with give_up_after(deadline_s - start_s):
-                await node.admission.wait_for(lambda: node.ledger.records.find_max_seq(node.id) >= seq)
+                await node.admission.wait_for(lambda: update not in pending.list_missing(node.ledger.records))
             return costs.publish_s + loop.time() - start_s + costs.rebase_s
 
         def start_timer(node: Node, record: Record) -> None:
-            timers.append(self.spawn(time_update(node, record.body.seq)))
+            timers.append(self.spawn(time_update(node, record.body)))
 
         for guest in self.guests:
             guest.on_submit = partial(start_timer, guest.node)
@@ -427,7 +433,7 @@ class PublicSwarm:
             await asyncio.sleep(LAG_POLL_S)
             now_s = asyncio.get_running_loop().time()
             for aggregator in self.aggregators:
-                for record in aggregator.ledger.records.iter_newest(NUM_AGGREGATORS):
+                for record in aggregator.ledger.records.iter_newest(NUM_AGGREGATORS * self._setup.num_fragments):
                     if record.body.aggregate is not None and record.id not in self._aggregates:
                         self._aggregates[record.id] = record.body.time_s
                         self._lacking[record.id] = list(self.guests)

@@ -32,7 +32,7 @@ from tests.swarm.codec.examples import PEER
 SUBMISSION = Submission(record=bytes(MAX_RECORD_BYTES), start_time_s=1e9)
 RECEIPT = Receipt(
     state="queued",
-    due_s=1.5,
+    due_s=(1.5,),
     max_bytes=1 << 20,
     outcomes=(Outcome(1, None), Outcome(2, Rejection.COPY)),
     other_aggregators=(PEER,),
@@ -61,8 +61,11 @@ def test_receipt_cannot_carry_the_aggregators_own_text(reason: str) -> None:
         {"other_aggregators": (PeerInfo(id=PEER.id, relay_url="file:x"),)},
         {"other_aggregators": (PEER,) * (MAX_OTHER_AGGREGATORS + 1)},
         {"outcomes": (Outcome(1, None),) * (MAX_OUTCOMES + 1)},
-        {"due_s": math.nan},
-        {"due_s": -1.0},
+        {"due_s": [math.nan]},
+        {"due_s": [-1.0]},
+        {"due_s": []},
+        {"due_s": [0.0] * 17},
+        {"outcomes": [[1, None, 16]]},
         {"state": "other"},
     ],
 )

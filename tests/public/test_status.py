@@ -20,9 +20,9 @@ async def test_lost_updates_are_counted_after_restarts_and_by_other_nodes(mesh: 
     founder = await mesh.join(0, screening=model.screening)
     guest = await join_guest(mesh, model)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("spikemesh.public.aggregator.aggregator.publish_aggregate", lambda *arguments: True)
+        patch.setattr("spikemesh.public.aggregator.publishing.Publisher.publish_aggregate", lambda *arguments: True)
         await asyncio.wait_for(guest.train(2), 8 * ROUND_S)
-        await mesh.wait_until(lambda: get_guest(guest.node).outbox.unsent is None, timeout_s=ROUND_S)
+        await mesh.wait_until(lambda: not get_guest(guest.node).outbox.unsent, timeout_s=ROUND_S)
         await mesh.stop(GUEST)
         await mesh.clock.sleep(2 * ROUND_S)
     guest = await join_guest(mesh, model)

@@ -10,9 +10,8 @@ import numpy as np
 from benchmarks.swarm.public_run_parts.attackers import Attack
 from benchmarks.swarm.support.emulation import Aggregator, Swarm
 from benchmarks.swarm.support.tasks import Floats, Task
-from spikemesh.public.screening.scores import average_gradients
+from spikemesh.public.screening.scores import add_gradient_
 from spikemesh.public.signs import GROUP_SIZE, Selection, SignDelta
-from spikemesh.utils.coordinates import Vector
 
 FIRST_PUBLIC_SCORE = 25.0
 TARGET_REPUTATION = 9.0
@@ -37,14 +36,13 @@ class Dilution(Attack):
     def __init__(self, task: Task, swarm: Swarm, num_keys: int) -> None:
         super().__init__(task, swarm, num_keys)
         self.model = task.make_screening_model(task.corpus.train_text)
-        self._average: Vector | None = None
+        self._gradient = np.zeros_like(swarm.theta)
         self._scores = [FIRST_PUBLIC_SCORE] * num_keys
 
     def prepare(self, aggregator: Aggregator) -> None:
         self.theta = aggregator.theta
         newest = self.model.compute_gradient(self.theta)
-        self._average = average_gradients(self._average, newest, self.model.lr_multipliers, None)
-        self._gradient = self._average[:]
+        add_gradient_(self._gradient, newest, self.model.lr_multipliers)
 
     def forge(self, index: int) -> Floats:
         attacker = self.attackers[index]

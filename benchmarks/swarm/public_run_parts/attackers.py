@@ -2,17 +2,18 @@
 
 All of them first train honestly, until their keys are established. From then on, they also claim ten times the tokens
 of an honest guest. They see every honest update and the aggregator's weights at once, which real attackers cannot.
+For each cohort, they forge a whole update, and send the fragment that is due.
 
 Shape letters: A is the number of trainable parameters. All changes are divided by their learning-rate multipliers.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
 
 import numpy as np
 
-from benchmarks.swarm.support.emulation import Aggregator, Swarm, Volunteer, make_key
+from benchmarks.swarm.support.emulation import EPSILON, Aggregator, Swarm, Volunteer, make_key
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.lm.data.documents import ConcatenatedText
@@ -31,8 +32,9 @@ class Attack:
 
     Attributes:
         keeps_training: Whether the attackers still train after their honest rounds.
-        sent: The last three updates [A] of each honest guest, by its number.
-        trained: What each attacker has trained in its last round [A].
+        sent: The last three updates [3, A] of each honest guest, by its number. Each holds the latest of every
+            fragment.
+        trained: What each attacker has last trained in each fragment [A].
     """
 
     keeps_training = False
@@ -41,8 +43,8 @@ class Attack:
         self.task = task
         self.swarm = swarm
         self.rng = np.random.default_rng(0)
-        self.sent: dict[int, deque[Floats]] = defaultdict(lambda: deque(maxlen=3))
-        self.trained: dict[int, Floats] = {}
+        self.sent: dict[int, Floats] = defaultdict(lambda: np.zeros((3, len(swarm.theta)), np.float32))
+        self.trained: dict[int, Floats] = defaultdict(lambda: np.zeros_like(swarm.theta))
         self._num_honest = len(swarm.volunteers)
         self.attackers = [self._make_attacker(index) for index in range(num_keys)]
         swarm.volunteers = [*swarm.volunteers, *self.attackers]
@@ -50,7 +52,7 @@ class Attack:
             aggregator.before_closing = self._attack
 
     def prepare(self, aggregator: Aggregator) -> None:
-        """Do the work that all attackers of one cohort share."""
+        """Do the work that all attackers of one round share."""
 
     def forge(self, index: int) -> Floats:
         """Return the changes [A] that the attacker with this number submits now."""
@@ -75,26 +77,32 @@ class Attack:
 
     def _on_update(self, attacker: Volunteer, result: RoundResult) -> None:
         index = self.attackers.index(attacker)
-        self.trained[index] = read_signs(result.delta, num_coordinates=len(self.swarm.theta))[:]
-        attacker.aggregator.submit(attacker.key, result.delta, result.num_tokens, attacker.delay)
+        fragment = attacker.aggregator.fragments[result.fragment]
+        self.trained[index][fragment.span] = read_signs(result.delta, num_coordinates=fragment.num_coordinates)[:]
+        attacker.aggregator.submit(attacker.key, fragment.index, result.delta, result.num_tokens, attacker.delay)
 
     def _attack(self, aggregator: Aggregator) -> None:
-        for key, submitted in aggregator.cohort.items():
+        fragment = aggregator.fragments[aggregator.open_index]
+        for key, submitted in aggregator.cohorts[fragment.index].items():
             if int.from_bytes(key) < self._num_honest:
-                self.sent[int.from_bytes(key)].append(submitted.delta[:])
-        if aggregator.time <= (HONEST_ROUNDS + 1) * aggregator.round_steps:  # Its time is the end of the next round.
+                self._record_honest(self.sent[int.from_bytes(key)], fragment.span, submitted.delta[:])
+        if aggregator.time <= HONEST_ROUNDS * aggregator.round_steps + EPSILON:
             return
-        self.prepare(aggregator)
+        if fragment.index == 0:
+            self.prepare(aggregator)
         for index, attacker in enumerate(self.attackers):
             if attacker.aggregator is not aggregator:
                 continue
             if not self.keeps_training:
                 attacker.stop_time = 0.0
-            if aggregator.cohort.pop(attacker.key, None):  # The forged update replaces the trained one.
-                aggregator.seqs[attacker.key] -= 1
-            values = self.forge(index)
+            values = self.forge(index)[fragment.span]
             delta = encode_signs([SignDelta.from_values(values, Selection())], len(values))
-            aggregator.submit(attacker.key, delta, CLAIM_RATIO * self.task.train_config.round_tokens)
+            # The forged fragment replaces the trained one.
+            aggregator.submit(attacker.key, fragment.index, delta, CLAIM_RATIO * self.task.train_config.round_tokens)
+
+    def _record_honest(self, updates: Floats, span: slice, values: Floats) -> None:
+        updates[:-1, span] = updates[1:, span]
+        updates[-1, span] = values
 
 
 class Noise(Attack):

@@ -22,7 +22,7 @@ from benchmarks.swarm.speedup_parts.setups import SPIKING
 from benchmarks.swarm.support.emulation import Outcome
 from spikemesh.public.protocol import Rejection
 
-GUESTS = SwarmRun(setup=replace(SPIKING, rounds=60), workers=16)
+GUESTS = SwarmRun(setup=replace(SPIKING, rounds=60), workers=16, aggregators=3, fragments=1, delay=0.25)
 ATTACKS = SIMPLE_ATTACKS | ADAPTIVE_ATTACKS
 WORST_ATTACKS = ("replays", "dilution", "steady_drift")
 

@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.common.report import Report
-from benchmarks.swarm.public_run_parts.costs import measure_host_costs
+from benchmarks.swarm.public_run_parts.costs import LARGE_COHORT, measure_host_costs
 from benchmarks.swarm.public_run_parts.one_pc import GB_PER_DAY, ONE_PC, ROUND_S, count_used, read_traffic
 from spikemesh.lm.plan.aggregator import estimate_device_s
 from spikemesh.lm.plan.rules_of_thumb import GPU_FLOP_PER_S, guess_tokens_per_s
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.run.costs.usage import DAY_S
-from spikemesh.swarm.crdt.aggregates import compute_default_round_s
+from spikemesh.swarm.crdt.aggregates import DEFAULT_FRAGMENTS, compute_default_round_s
 from spikemesh.swarm.sync.gossip import GossipConfig
 from testbed.simulator import run_in_virtual_time
 from testbed.simulator.guests import get_aggregator
@@ -38,6 +38,7 @@ MEASURED_ROUNDS = 6
 MIN_USED_SHARE = 0.95
 MAX_UPLOAD_GB_PER_DAY = 50.0
 MAX_DEFAULT_ROUND_MINUTES = 50.0
+MAX_TEMPORARY_GB = 0.2
 
 
 class Row(NamedTuple):
@@ -112,6 +113,7 @@ def make_setup(row: Row, costs_per_parameter: Costs) -> Setup:
         ONE_PC,
         num_parameters=num_parameters,
         round_s=row.round_s or compute_default_round_s(num_parameters, num_aggregators=1),
+        num_fragments=DEFAULT_FRAGMENTS,
         costs=replace(host_costs, close_s=host_costs.close_s + estimate_passes_s(preset)),
     )
 
@@ -140,10 +142,12 @@ def measure_delay(report: Report) -> None:
     preset = load_preset("1b")
     report.begin("the costs of computing")
     with tempfile.TemporaryDirectory() as folder:
-        costs = measure_host_costs(preset, Path(folder))
+        costs, temporary_bytes = measure_host_costs(preset, DEFAULT_FRAGMENTS, Path(folder))
     for name, seconds in asdict(costs).items():
         report.record(f"costs.{name}", seconds, "s", note="of `1b` on this machine; `10b` is scaled by its size")
     report.record("costs.passes_s", estimate_passes_s(preset), "s", note="of `1b`, estimated for a GPU")
+    note = f"per round, at an aggregator of `1b` with {LARGE_COHORT} guests whose fragments arrive in time"
+    report.at_most("temporary_files", temporary_bytes / 1e9, "GB", target=MAX_TEMPORARY_GB, note=note)
 
     costs_per_parameter = costs.scale(1 / preset.family.num_parameters)
     for row in ROWS:

@@ -131,7 +131,9 @@ def compute_used_share(swarm: PublicSwarm) -> float:
     for guest in swarm.guests:
         outbox = get_guest(guest.node).outbox
         if outbox.newest is not None:
-            is_on_its_way = outbox.unsent is not None or guest.node.id in aggregator.queue.waiting
+            is_on_its_way = bool(outbox.unsent) or any(
+                update.signer == guest.node.id for update in aggregator.queue.waiting
+            )
             num_made += outbox.newest.body.seq - is_on_its_way
     return count_used(swarm) / num_made
 

@@ -21,10 +21,14 @@ from benchmarks.swarm.support.emulation import Swarm, Volunteer
 from benchmarks.swarm.support.tasks import Task, initialize_on_text
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.swarm.crdt.aggregates import DEFAULT_FRAGMENTS
 from spikemesh.utils.units import nats_to_bits
 
 PRIVATE_BYTES = 1 << 20
 """The aggregators screen on the end of the training text, which no worker then trains on."""
+
+SIMULATED_DELAY = 0.16
+"""The delay of 50 guests of `1b` in rounds of five minutes, from the part `delay` of the benchmark `public_run`."""
 
 Overrides = Mapping[str, float | str]
 Result = Mapping[str, Any]
@@ -82,15 +86,17 @@ class SwarmRun:
 
     Attributes:
         aggregators: The number of aggregators. If it is 0, the workers are members.
-        delay: The time from the end of a round until all nodes have merged its update or aggregate, in rounds.
+        fragments: The number of parts in which guests send the model. The default is that of a large model.
+        delay: The mean time from sending an update until it is merged, in rounds. The default is the simulated one.
         overrides: Further differences from the preset.
         label: Tells runs apart that have the same number and kind of workers.
     """
 
     setup: Setup
     workers: int
-    aggregators: int = 3
-    delay: float = 0.25
+    aggregators: int = 1
+    fragments: int = DEFAULT_FRAGMENTS
+    delay: float = SIMULATED_DELAY
     overrides: Overrides = field(default_factory=dict)
     label: str = ""
 
@@ -160,7 +166,8 @@ class Lab:
 
 def make_swarm(run: SwarmRun, task: Task, private_text: ConcatenatedText) -> Swarm:
     inner_steps = task.train_config.inner_steps
-    aggregators = emulation.make_aggregators(task, task.make_screening_model(private_text), run.aggregators)
+    model = task.make_screening_model(private_text, run.fragments)
+    aggregators = emulation.make_aggregators(task, model, run.aggregators, run.fragments)
     workers = task.make_workers(run.workers)
     if aggregators:
         volunteers = [

@@ -10,7 +10,7 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field
 from functools import partial
@@ -19,20 +19,23 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from benchmarks.swarm.support.tasks import Floats, Task
+from spikemesh.diloco.learner import RoundSnapshot
 from spikemesh.diloco.outer import ParameterVector
-from spikemesh.diloco.outer.result import RoundResult
+from spikemesh.diloco.outer.result import Participation, RoundResult
 from spikemesh.diloco.rounds.participation import Activity, estimate_participation
 from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.lm.train import TrainConfig, Trainer
+from spikemesh.public.fragments import Fragment, split_model
 from spikemesh.public.guest.choice import AggregatorChoice
-from spikemesh.public.guest.rounds import DelayMeter, compress_round
+from spikemesh.public.guest.sending import DelayMeter, FragmentSender
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import Submitted
+from spikemesh.public.screening.credit import RoundCredit
 from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.public.screening.screening import ClosedCohort, Screening
 from spikemesh.public.signs import read_signs
-from spikemesh.swarm.codec import WEIGHT_ONE, open_delta
-from spikemesh.swarm.crdt import Update
+from spikemesh.swarm.codec import DENSE, WEIGHT_ONE, QuantizedDelta, encode_delta, open_delta
+from spikemesh.swarm.crdt import AggregateEntry, Update
 from spikemesh.utils.files.scratch import Blob
 
 FIXED_POINT_EXPONENT = -26
@@ -93,7 +96,7 @@ class _Node:
 
 
 class Outcome(NamedTuple):
-    """What has become of the work of the guest `key`.
+    """What has become of one fragment of the work of the guest `key`.
 
     Attributes:
         num_tokens: The tokens that it has claimed, or that it could have trained during a pause.
@@ -108,71 +111,93 @@ class Outcome(NamedTuple):
 
 @dataclass(kw_only=True, eq=False)
 class Aggregator(_Node):
-    """Combines the updates of its guests once per round.
+    """Combines the updates of its guests, for one fragment after the other.
 
     Attributes:
         theta: Its merged weights [A].
         round_steps: The length of a round.
-        time: When its guests' current round ends.
+        time: When the open cohort closes.
+        open_index: The fragment of that cohort.
+        cohorts: The updates that wait for each fragment's next cohort, by key.
         before_closing: If given, is called before each cohort closes, and may add to it.
         paid_keys: If given, the budget counts all work of these keys, used or not, and no other work.
-        seqs: The number of updates of each key. The aggregators of a swarm share it.
     """
 
     screening: Screening
+    fragments: Sequence[Fragment]
     theta: Floats
     round_steps: float
     time: float
-    cohort: dict[bytes, Submitted] = field(default_factory=dict)
+    open_index: int = 0
+    cohorts: defaultdict[int, dict[bytes, Submitted]] = field(default_factory=lambda: defaultdict(dict))
     outcomes: list[Outcome] = field(default_factory=list)
     before_closing: Callable[[Aggregator], None] | None = None
     paid_keys: Set[bytes] | None = None
-    seqs: Counter[bytes] = field(default_factory=Counter)
-    _unpaid_tokens: int = 0
+    _paid_tokens: int = 0
 
-    def submit(self, key: bytes, delta: Blob, num_tokens: int, delay: float = 0.0) -> None:
-        """Add an update of the guest `key` to the open cohort."""
-        self.seqs[key] += 1
-        update = _make_update(key, self.seqs[key], weight=WEIGHT_ONE, num_tokens=num_tokens, delay=delay)
-        self.cohort[key] = Submitted(update, read_signs(delta, num_coordinates=len(self.theta)), num_tokens)
+    def __post_init__(self) -> None:
+        self._credit = RoundCredit(len(self.fragments))
 
-    def end_round(self, num_aggregators: int, budget_tokens: int) -> Published | None:
-        """Close the cohort, and return its aggregate if it has one."""
+    @property
+    def cohort_steps(self) -> float:
+        return self.round_steps / len(self.fragments)
+
+    def list_due(self, key: bytes, before: float) -> list[int]:
+        """Return the fragments whose next cohort lacks `key` and closes before this time, the earliest first."""
+        due = []
+        for position in range(len(self.fragments)):
+            index = (self.open_index + position) % len(self.fragments)
+            if self.time + position * self.cohort_steps < before - EPSILON and key not in self.cohorts[index]:
+                due.append(index)
+        return due
+
+    def submit(self, key: bytes, index: int, delta: Blob, num_tokens: int, delay: float = 0.0) -> None:
+        """Add an update of the guest `key` to the next cohort of the fragment `index`."""
+        seq = math.ceil(self.time / self.round_steps - EPSILON)  # Screening needs only that it rises.
+        update = _make_update(key, seq, weight=WEIGHT_ONE, num_tokens=num_tokens, delay=delay, fragment=index)
+        signs = read_signs(delta, num_coordinates=self.fragments[index].num_coordinates)
+        self.cohorts[index][key] = Submitted(update, signs, num_tokens)
+
+    def close_cohort(self, num_aggregators: int, budget_tokens: int) -> Published | None:
+        """Close the open cohort, and return its aggregate if it has one."""
         time = self.time
-        self.time += self.round_steps
+        index = self.open_index
         for published in self._take_arrivals(time):
             published.add_to(self.theta)
             self.screening.observe(published.update, is_own=published.update.signer == self.key)
         if self.before_closing is not None:
             self.before_closing(self)
-        cohort = list(self.cohort.values())
-        self.cohort.clear()
-        if not cohort:
-            self.screening.skip_round()
-            return None
+        self.time += self.cohort_steps
+        self.open_index = (index + 1) % len(self.fragments)
 
-        max_tokens: float = budget_tokens - self.num_tokens
-        if self.paid_keys is not None and max_tokens > 0:
-            max_tokens = math.inf
-        closed = self.screening.close_cohort(
-            cohort,
-            self.theta,
-            num_aggregators=num_aggregators,
-            now_s=ROUND_S * time / self.round_steps,
-            progress=self.num_tokens / budget_tokens,
-            max_tokens=max_tokens,
-        )
-        self._add_outcomes(cohort, closed)
-
-        if self.paid_keys is None:
-            self._unpaid_tokens += sum(entry.num_tokens for entry in closed.entries)
+        cohort = list(self.cohorts.pop(index, {}).values())
+        if self.num_tokens >= budget_tokens:
+            closed = ClosedCohort(rejections=(Rejection.FINISHED,) * len(cohort))
+        elif cohort:
+            now_s = ROUND_S * time / self.round_steps
+            progress = self.num_tokens / budget_tokens
+            closed = self.screening.close_cohort(
+                cohort, self.theta, num_aggregators=num_aggregators, now_s=now_s, progress=progress
+            )
         else:
-            self._unpaid_tokens += sum(each.num_tokens for each in cohort if each.update.signer in self.paid_keys)
-        if not closed.entries:
+            closed = ClosedCohort(rejections=())
+        self._add_outcomes(cohort, closed)
+        self._credit.add(closed.entries)
+        self._paid_tokens += sum(each.num_tokens for each in cohort if each.update.signer in (self.paid_keys or ()))
+
+        entries: tuple[AggregateEntry, ...] = ()
+        if self.open_index == 0:
+            self.screening.end_round()
+            entries = self._credit.take_list(self.screening.guests)
+        if not closed.entries and not entries:
             return None
-        update = _make_update(self.key, 1, weight=WEIGHT_ONE, aggregate=closed.entries, num_tokens=self._unpaid_tokens)
-        self._unpaid_tokens = 0
-        return Published.decode(time, update, closed.delta, len(self.theta))
+        num_tokens = sum(entry.num_tokens for entry in entries)
+        if entries and self.paid_keys is not None:
+            num_tokens = self._paid_tokens // len(self.fragments)
+            self._paid_tokens = 0
+        update = _make_update(self.key, 1, weight=WEIGHT_ONE, aggregate=entries, num_tokens=num_tokens, fragment=index)
+        delta = closed.delta or encode_delta(QuantizedDelta.empty(len(self.theta), DENSE))
+        return Published.decode(time, update, delta, len(self.theta))
 
     def _add_outcomes(self, cohort: Sequence[Submitted], closed: ClosedCohort) -> None:
         entries = {entry.key: entry for entry in closed.entries}
@@ -194,7 +219,6 @@ class Volunteer(_Node):
         time: When the next step starts.
         stop_time: When it leaves the run, with its unfinished round.
         on_update: If given, receives each update of a guest instead of its aggregator.
-        delay: What a guest has measured during its last round.
     """
 
     worker: Trainer
@@ -203,12 +227,21 @@ class Volunteer(_Node):
     stop_time: float = math.inf
     aggregator: Aggregator | None = None
     on_update: Callable[[Volunteer, RoundResult], None] | None = None
-    delay: float = 0.0
-    _delay_meter: DelayMeter = field(default_factory=DelayMeter)
     _choice: AggregatorChoice | None = None
-    _num_updates: int = 0
+    _pending: list[tuple[bytes, int]] = field(default_factory=list)  # The aggregator and index of each sent fragment.
     _activity: Counter[bytes] = field(default_factory=Counter)
     _round_starts: tuple[Activity, Activity] = ({}, {})
+    _participation: Participation = field(default_factory=lambda: Participation(num_workers=1, staleness=0.0))
+
+    def __post_init__(self) -> None:
+        fragments = () if self.aggregator is None else self.aggregator.fragments
+        self._sender = FragmentSender(fragments)
+        self._delay_meter = DelayMeter(max(1, len(fragments)))
+
+    @property
+    def delay(self) -> float:
+        """What a guest has measured during its last round."""
+        return self._delay_meter.delay
 
     def receive(self) -> None:
         """Rebase on the updates that have arrived."""
@@ -218,8 +251,10 @@ class Volunteer(_Node):
             for published in arrived:
                 published.add_to(theta)
                 self._activity.update(published.update.counts)
-                if entry := published.update.find_entry(self.key):
-                    self._delay_meter.num_pending = self._num_updates - entry.seq
+                # Aggregates arrive in order, so this one also settles earlier fragments that have none.
+                settled = (published.update.signer, published.update.fragment)
+                if settled in self._pending:
+                    del self._pending[: self._pending.index(settled) + 1]
             learner.outer.rebase(theta)
         learner.update_model()
 
@@ -227,35 +262,38 @@ class Volunteer(_Node):
         """Train one batch, and return its number of tokens."""
         num_tokens = self.worker.train_step(progress).num_tokens
         self.worker.learner.count_step(num_tokens)
-        self._delay_meter.count_step()
+        self._delay_meter.count_step(len(self._pending))
         self.time += self.step_duration
         return num_tokens
 
-    @property
-    def is_round_over(self) -> bool:
-        """A guest's round is over if a further step would end after its aggregator's round."""
+    def list_due(self) -> list[int]:
+        """Return the fragments to send now. A guest's are due if a further step would end after their cohort."""
         if self.aggregator is None:
-            return self.worker.learner.is_round_over
-        return (
-            self.key not in self.aggregator.cohort and self.time + self.step_duration > self.aggregator.time + EPSILON
-        )
+            return [0] if self.worker.learner.is_round_over else []
+        return self.aggregator.list_due(self.key, before=self.time + self.step_duration)
 
-    def end_round(self, num_peers: int) -> tuple[RoundResult, int]:
-        """Return the round's update, and this volunteer's estimate of the number of workers."""
-        is_guest = self.aggregator is not None
-        participation = estimate_participation(
-            self._round_starts, self._activity, self.key, num_training_peers=0 if is_guest else num_peers
-        )
-        self._round_starts = self._round_starts[1], dict(self._activity)
-        self._num_updates += 1
-        self.delay = self._delay_meter.end_round()
+    def send(self, index: int, num_peers: int) -> tuple[RoundResult, int]:
+        """Return the fragment `index` or a member's update, and this volunteer's estimate of the number of workers."""
         learner = self.worker.learner
-        ended = learner.end_round(participation)
-        compress = partial(compress_round, learner) if is_guest else learner.compress_largest
-        return learner.compute_update(ended, compress), participation.num_workers
+        aggregator = self.aggregator
+        if aggregator is None:
+            result = learner.compute_update(self._end_round(num_peers))
+            return result, self._participation.num_workers
+
+        is_last = index == len(aggregator.fragments) - 1
+        snapshot = self._end_round(num_peers=0) if is_last else learner.interrupt_round(self._participation)
+        self._pending.append((aggregator.key, index))
+        result = learner.compute_update(snapshot, partial(self._sender.compress, learner.outer, index=index))
+        return result, self._participation.num_workers
+
+    def _end_round(self, num_peers: int) -> RoundSnapshot:
+        self._participation = estimate_participation(self._round_starts, self._activity, self.key, num_peers)
+        self._round_starts = self._round_starts[1], dict(self._activity)
+        self._delay_meter.end_round()
+        return self.worker.learner.end_round(self._participation, with_state=False)
 
     def react(self, outcome: Outcome, aggregators: Sequence[Aggregator]) -> None:
-        """Change aggregators or pause, as a real guest does whose updates are not used."""
+        """After a round's last fragment, change aggregators or pause, as a real guest does whose work is not used."""
         aggregator = self.aggregator
         assert aggregator is not None
         by_key = {each.key: each for each in aggregators}
@@ -266,7 +304,8 @@ class Volunteer(_Node):
         rejection = outcome.fate if isinstance(outcome.fate, Rejection) else None
         if pause_rounds := self._choice.add_outcome(aggregator.key, rejection, num_aggregators=len(aggregators)):
             self.time += pause_rounds * aggregator.round_steps
-            aggregator.outcomes.append(outcome._replace(num_tokens=pause_rounds * outcome.num_tokens, fate="paused"))
+            num_tokens = pause_rounds * len(aggregator.fragments) * outcome.num_tokens
+            aggregator.outcomes.append(outcome._replace(num_tokens=num_tokens, fate="paused"))
         self.aggregator = by_key[self._choice.rank(by_key)[0]]
 
     def publish(self, result: RoundResult) -> Published:
@@ -285,21 +324,25 @@ def make_members(workers: Sequence[Trainer], inner_steps: int) -> list[Volunteer
     return members
 
 
-def make_aggregators(task: Task, model: ScreeningModel, count: int) -> list[Aggregator]:
+def make_aggregators(task: Task, model: ScreeningModel, count: int, num_fragments: int = 1) -> list[Aggregator]:
     """Create aggregators whose rounds take `inner_steps`. Real ones do not coordinate, so these are staggered."""
     round_steps = task.train_config.inner_steps
+    fragments = split_model(task.family.tensors, num_fragments)
     aggregators = []
-    seqs = Counter[bytes]()
     for index in range(count):
         rng = np.random.default_rng(index)
-        screening = Screening(model, tensors=task.family.tensors, fixed_point_exponent=FIXED_POINT_EXPONENT, rng=rng)
-        first_end = round_steps - round_steps * index // count
+        screening = Screening(model, fragments=fragments, fixed_point_exponent=FIXED_POINT_EXPONENT, rng=rng)
+        first_end = (round_steps - round_steps * index // count) / num_fragments
         key = b"sealer %d" % index  # Guests rank these keys by a hash, so other bytes would change the results.
-        aggregators.append(
-            Aggregator(
-                key=key, screening=screening, theta=task.theta0, round_steps=round_steps, time=first_end, seqs=seqs
-            )
+        aggregator = Aggregator(
+            key=key,
+            screening=screening,
+            fragments=fragments,
+            theta=task.theta0,
+            round_steps=round_steps,
+            time=first_end,
         )
+        aggregators.append(aggregator)
     return aggregators
 
 
@@ -307,19 +350,12 @@ def make_key(index: int) -> bytes:
     return index.to_bytes(32)
 
 
-def send(published: Published, nodes: Sequence[_Node], latency: float) -> None:
-    """Deliver an update to its signer at once, and to the other `nodes` after `latency`."""
-    for node in nodes:
-        is_signer = node.key == published.update.signer
-        node.inbox.append((published.time + (0 if is_signer else latency), published))
-
-
 class Swarm:
     """Volunteers and aggregators that train one model.
 
     Args:
         theta0: The initial weights [A].
-        latency: The time from the end of a round until all other nodes have merged its update or its aggregate.
+        latency: The mean time from the end of a round until another node has merged its update or its aggregate.
 
     Attributes:
         theta: The sum [A] of the initial weights and of all published updates.
@@ -334,6 +370,7 @@ class Swarm:
         self.theta = theta0.copy()
         self.newest: Published | None = None
         self._latency = latency
+        self._rng = np.random.default_rng(0)
 
     @property
     def end_time(self) -> float:
@@ -371,19 +408,21 @@ class Swarm:
             estimate = estimates[volunteer]
             known_tokens = volunteer.num_tokens + volunteer.worker.learner.round_tokens
             estimate.count_step(volunteer.take_step(estimate.update(known_tokens, config.budget_tokens)))
-            if volunteer.is_round_over:
-                result, estimate.num_workers = volunteer.end_round(num_peers=len(members) - 1)
+            for index in volunteer.list_due():
+                result, estimate.num_workers = volunteer.send(index, num_peers=len(members) - 1)
                 self._hand_over(volunteer, result)
 
     def _close_cohorts(self, before: float, budget_tokens: int) -> None:
-        """End the aggregators' rounds that are over before the time `before`."""
+        """Close the cohorts that are due before the time `before`."""
         while self.aggregators:
             aggregator = min(self.aggregators, key=lambda aggregator: aggregator.time)
             if aggregator.time >= before - EPSILON:
                 return
             num_earlier = len(aggregator.outcomes)
-            if aggregate := aggregator.end_round(len(self.aggregators), budget_tokens):
+            if aggregate := aggregator.close_cohort(len(self.aggregators), budget_tokens):
                 self._publish(aggregate)
+            if aggregator.open_index != 0:
+                continue
             # A volunteer with `on_update` is an attacker, which does not give up.
             honest = {guest.key: guest for guest in self.volunteers if guest.on_update is None}
             for outcome in aggregator.outcomes[num_earlier:]:
@@ -396,13 +435,26 @@ class Swarm:
         elif volunteer.on_update is not None:
             volunteer.on_update(volunteer, result)
         else:
-            volunteer.aggregator.submit(volunteer.key, result.delta, result.num_tokens, volunteer.delay)
+            volunteer.aggregator.submit(
+                volunteer.key, result.fragment, result.delta, result.num_tokens, volunteer.delay
+            )
 
     def _publish(self, published: Published) -> None:
         published.add_to(self.theta)
         self.newest = published
         present = [volunteer for volunteer in self.volunteers if volunteer.time < volunteer.stop_time]
-        send(published, [*present, *self.aggregators], self._latency)
+        for node in (*present, *self.aggregators):
+            node.inbox.append((self._draw_arrival(published, node), published))
+
+    def _draw_arrival(self, published: Published, node: _Node) -> float:
+        if node.key == published.update.signer:
+            return published.time
+        if not isinstance(node, Volunteer) or node.aggregator is None:
+            return published.time + self._latency
+        # A guest sends and merges only between two steps. A real round has many more of those than an emulated one, so
+        # the latency is rounded to whole steps at random, which keeps its mean.
+        sent_time = min(node.time, published.time)
+        return max(published.time, sent_time + self._latency - self._rng.uniform(0, node.step_duration))
 
 
 def train_alone(task: Task) -> Floats:

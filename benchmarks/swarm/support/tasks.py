@@ -82,10 +82,11 @@ class Task:
         seed = 1000 * self.seed + index
         return Trainer(self.family, self.train_config, self.outer_config, self.theta0, text, seed=seed, plan=plan)
 
-    def make_screening_model(self, text: Text) -> ScreeningModel:
+    def make_screening_model(self, text: Text, num_fragments: int = 1) -> ScreeningModel:
         """Return the functions with which aggregators screen updates on `text`."""
         preset = Preset(self.family, self.train_config, self.outer_config)
-        return build_screening_model(preset, PrivateText(text, self.family.tokenizer, self.seed).draw_sequences)
+        private_text = PrivateText(text, self.family.tokenizer, self.seed)
+        return build_screening_model(preset, private_text.draw_sequences, num_fragments=num_fragments)
 
     def compute_loss(self, theta: Floats) -> float:
         """Return the held-out loss of the parameters `theta` [A], in nats per byte."""

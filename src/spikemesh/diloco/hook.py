@@ -1,15 +1,16 @@
 """The step hook, which connects a training loop to a node. Start with `StepHook.sync`.
 
 The loop calls the hook after each optimizer step. Usually there is nothing to do. Otherwise the hook starts a *job*,
-which publishes a round, waits until training may continue, or *rebases*: it adds the other workers' newest updates to
-the weights in training. Only one job exists at a time. The `Learner` works on the weights, and the `Worker` is the
-node's side, whose `rounds` counts the rounds.
+which publishes a round or a fragment of it, waits until training may continue, or *rebases*: it adds the other workers'
+newest updates to the weights in training. Only one job exists at a time. The `Learner` works on the weights, and the
+`Worker` is the node's side, whose `rounds` counts the rounds.
 
 The hook has no rules about rounds. `rounds.state` says whether to train at all, and `rounds.policy` says when a round
 is over, and compresses and publishes its update.
 
-The loop decides where jobs run. On a CPU, the built-in trainer runs them in its own thread, and so waits for them. On a
-GPU, and with `attach`, they run in the background on a copy of the weights. Decisions 050 and 062 have the reasons.
+The loop decides where jobs run. On a CPU, the built-in trainer runs them in its own thread, and so waits for them. It
+does the same if the policy has fragments, whose jobs are short. Otherwise, on a GPU and with `attach`, they run in the
+background on a copy of the weights. Decisions 050, 062 and 089 have the reasons.
 """
 
 from __future__ import annotations
@@ -22,12 +23,13 @@ from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from spikemesh.diloco.outer.result import Participation
 from spikemesh.diloco.rounds.manager import LoopState
 from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.errors import UpdateWithheld
 
 if TYPE_CHECKING:
-    from spikemesh.diloco.learner import EndedRound, Learner
+    from spikemesh.diloco.learner import Learner, RoundSnapshot
     from spikemesh.diloco.outer.result import StepReport
     from spikemesh.diloco.policy import Wait
     from spikemesh.diloco.rounds.worker import Worker
@@ -93,7 +95,7 @@ class StepHook:
 
     Attributes:
         job: The running job, if any.
-        is_publishing: Whether a round has ended, and the model does not have the result yet.
+        is_publishing: Whether an update or a fragment is being published, and the model does not have the result yet.
         is_done: Whether the run's budget is spent or the node is stopping.
 
     Example:
@@ -124,6 +126,7 @@ class StepHook:
         self._waited_s = 0.0  # For how long `_start_round` has last waited.
         self._step_start_s = worker.clock.monotonic_s()
         self._has_started = False
+        self._participation = Participation(num_workers=1, staleness=0.0)
         self._estimate = ProgressEstimate(self._rounds.round_tokens or 1)  # A run without a budget never reads it.
         self._tokens_after_round = 0  # The run's tokens, once the round that is being published counts.
         self.job: Future[JobResult] | asyncio.Future[JobResult] | None = None
@@ -238,7 +241,7 @@ class StepHook:
 
             num_steps_left = self._count_steps_left()
             if num_steps_left == 0 and rounds.may_publish():
-                self._end_round()
+                self._start_publishing()
             elif rounds.state is not LoopState.TRAINING:
                 self.job = self._start_job(self._start_round())
             elif rounds.is_rebase_due and self._rebase_timer.may_start(num_steps_left):
@@ -249,19 +252,29 @@ class StepHook:
             else:
                 return
 
-    def _end_round(self) -> None:
+    def _start_publishing(self) -> None:
         rounds = self._rounds
-        rounds.policy.note_round_end()
+        self._tokens_after_round = rounds.newest_records.num_tokens
+        is_round_over = rounds.policy.note_due(self._learner)
+        snapshot = self._end_round() if is_round_over else self._learner.interrupt_round(self._participation)
+        self.is_publishing = True
+        self.job = self._start_job(self._publish(snapshot))
+
+    def _end_round(self) -> RoundSnapshot:
+        rounds = self._rounds
         self._on_round_end()
         self._worker.end_round()
-        participation = rounds.participation.end_round()
-        ended = self._learner.end_round(participation)
-        self._estimate.num_workers = participation.num_workers
+        self._participation = rounds.participation.end_round()
+        snapshot = self._learner.end_round(self._participation, with_state=not rounds.policy.has_fragments())
+        self._estimate.num_workers = self._participation.num_workers
         self._estimate.round_tokens = rounds.round_tokens or 1
-        self._estimate.worker_tokens = ended.num_tokens
-        self.is_publishing = True
-        self._tokens_after_round = rounds.newest_records.num_tokens + ended.num_tokens
-        self.job = self._start_job(self._publish(ended))
+        self._estimate.worker_tokens = snapshot.num_tokens
+        self._tokens_after_round += snapshot.num_tokens
+        return snapshot
+
+    @property
+    def _has_unsaved_state(self) -> bool:
+        return self._learner.round_steps > 0 or self._rounds.policy.has_fragments()
 
     def _finish_job(self, job_result: JobResult) -> None:
         # After any other result, the outer optimizer may lack the last update, which the model must keep.
@@ -292,10 +305,13 @@ class StepHook:
             state = rounds.state
         if state is LoopState.FINISHED:  # The budget may be spent even after a rollback.
             # The admin may raise the budget after this node has stopped, and the unfinished round then continues.
-            return JobResult.SAVE_AND_STOP if self._learner.round_steps else JobResult.STOP
+            return JobResult.SAVE_AND_STOP if self._has_unsaved_state else JobResult.STOP
         if not self.is_publishing:  # After a start or a pause, no round has just counted the workers.
-            self._estimate.num_workers = rounds.participation.count_workers()
-        self._worker.start_round(self._learner.evaluate, self._learner.outer.merged)
+            self._participation = Participation(rounds.participation.count_workers(), staleness=0.0)
+            self._estimate.num_workers = self._participation.num_workers
+        outer = self._learner.outer
+        # Other weights than the live ones would need a copy of the whole model. Those differ little.
+        self._worker.start_round(self._learner.evaluate, outer.live if rounds.policy.has_fragments() else outer.merged)
         return JobResult.CONTINUE
 
     async def _wait_for_policy(self, wait: Wait) -> JobResult:
@@ -308,27 +324,34 @@ class StepHook:
         self._take_merged_weights()
         return JobResult.CONTINUE
 
-    async def _publish(self, ended: EndedRound) -> JobResult:
-        """Compute a round's update and publish it, even if the node begins to stop. Then start the next round."""
+    async def _publish(self, snapshot: RoundSnapshot) -> JobResult:
+        """Compute an update or a fragment and publish it, even if the node begins to stop. Then let training go on."""
         learner = self._learner
         rounds = self._rounds
         policy = rounds.policy
         compress = partial(policy.compress, learner, records=rounds.records)
         start_s = time.perf_counter()
         try:
-            # The state is saved first, so that a crash never leaves a published update without its state.
-            result = learner.compute_update_and_save(ended, compress, rounds.save_next_state)
+            if policy.has_fragments():
+                # A state from the last stop holds the changes that are about to be sent.
+                await self._worker.call(rounds.delete_states())
+                result = learner.compute_update(snapshot, compress)
+            else:
+                # The state is saved first, so that a crash never leaves a published update without its state.
+                result = learner.compute_update_and_save(snapshot, compress, rounds.save_next_state)
         except UpdateWithheld as error:  # The update is not finite, far too large or clearly harmful.
             await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
         else:
             update = rounds.make_update(result)
             await self._worker.call(policy.publish(update, result.delta))
-            rounds.count_update(update)
+            rounds.count_update(update, ends_round=snapshot.is_over)
             del result
+            if not snapshot.is_over:
+                return await self._rebase()
 
         deleting = self._worker.call(rounds.delete_old_states())
-        if rounds.state is LoopState.STOPPING and learner.round_steps == 0:  # There is nothing new to save.
+        if rounds.state is LoopState.STOPPING and not self._has_unsaved_state:
             await deleting
             return JobResult.STOP
         # Deleting a large file can take a second, so the rebase does not wait for it.
@@ -343,5 +366,6 @@ class StepHook:
         merged = self._rounds.take_weights()
         if discard_changes or merged.discards_changes:
             self._learner.reset(merged.theta)
+            self._rounds.policy.note_discard()
         else:
             self._learner.outer.rebase(merged.theta)

@@ -20,7 +20,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -86,19 +86,25 @@ class LocalModel(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True)
-class EndedRound:
-    """All that a job needs to know about a round, so that the loop can already train the next one."""
+class RoundSnapshot:
+    """All that a job needs to know about a round, so that the loop can already train on.
+
+    Attributes:
+        is_over: False if the round continues, because only one of its fragments is due.
+        num_tokens: The tokens of the round so far.
+        inner_state: The state of the model's inner optimizer, if it is to be saved.
+    """
 
     participation: Participation
-    summary: RoundSummary
     step: int
     num_tokens: int
-    is_dense: bool
-    inner_state: Tensors
-    """The state of the model's inner optimizer at the end of the round."""
+    is_over: bool = True
+    summary: RoundSummary = field(default_factory=RoundSummary)
+    is_dense: bool = False
+    inner_state: Tensors = field(default_factory=dict)
 
 
-Compress = Callable[[EndedRound], RoundResult]
+Compress = Callable[[RoundSnapshot], RoundResult]
 """Moves the changes of a round out of the live weights, and returns them as an update."""
 
 
@@ -178,6 +184,8 @@ class Learner:
         # A measurement swaps `theta` in and out. After an interrupted swap, it would restore the wrong weights.
         if not self.can_evaluate or not self.is_intact:
             return None
+        if theta is self.outer.live:  # The model has these weights already.
+            return self.model.compute_loss(theta)
         lend_model = self.outer.use_weights if self.mirror is None else self.mirror.lend
         # The flag stays set if the measurement raises.
         self.has_evaluation_failed = True
@@ -207,13 +215,22 @@ class Learner:
         if self.mirror is not None:
             self.mirror.read_model()
 
-    def end_round(self, participation: Participation) -> EndedRound:
-        """Start the next round, and return the one that has ended. Pass it to `compute_update`."""
+    def interrupt_round(self, participation: Participation) -> RoundSnapshot:
+        """Return the round so far, in order to send a fragment of it. Pass it to `compute_update`."""
+        self._read_model()
+        return RoundSnapshot(participation=participation, step=self.step, num_tokens=self.round_tokens, is_over=False)
+
+    def end_round(self, participation: Participation, *, with_state: bool = True) -> RoundSnapshot:
+        """Start the next round, and return the one that has ended. Pass it to `compute_update`.
+
+        Args:
+            with_state: Whether `compute_update_and_save` will need the inner optimizer's state.
+        """
         self._read_model()
         summary = self.model.summarize_round(self.round_steps, participation.num_workers)
         # With a mirror, the inner optimizer takes further steps before its state is saved.
-        inner_state = self.model.state(copy=self.mirror is not None)
-        ended = EndedRound(
+        inner_state = self.model.state(copy=self.mirror is not None) if with_state else {}
+        snapshot = RoundSnapshot(
             participation=participation,
             summary=summary,
             step=self.step,
@@ -225,7 +242,7 @@ class Learner:
         self.round_tokens = 0
         if self.is_finishing:
             self._needs_last_round = False
-        return ended
+        return snapshot
 
     def state(self) -> Tensors:
         """Return what `load_state` needs to continue in the middle of this round. Save it before the next step."""
@@ -250,66 +267,66 @@ class Learner:
 
     # --- In jobs
 
-    def compute_update(self, ended: EndedRound, compress: Compress | None = None) -> RoundResult:
+    def compute_update(self, snapshot: RoundSnapshot, compress: Compress | None = None) -> RoundResult:
         """Compress a round's changes, and check the result.
 
         Args:
-            ended: The result of `end_round`.
+            snapshot: The result of `end_round`.
             compress: The default is `compress_largest`.
 
         Raises:
             UpdateWithheld: If the update fails the self-check. Call `reset` afterward.
         """
         compress = compress or self.compress_largest
-        return self._check_and_record(compress(ended), ended)
+        return self._check_and_record(compress(snapshot), snapshot)
 
-    def compress_largest(self, ended: EndedRound, records: RecordSet | None = None) -> RoundResult:
+    def compress_largest(self, snapshot: RoundSnapshot, records: RecordSet | None = None) -> RoundResult:
         """Compress the largest changes of a round. Only the drift correction needs the merged weights' `records`."""
         if self.drift_correction is not None:
             assert records is not None
             self.drift_correction.correct_local_update(records)
         return self.outer.compute_update(
-            ended.participation.num_workers,
-            ended.participation.staleness,
-            is_dense=ended.is_dense,
-            max_change=ended.summary.max_change,
-            num_tokens=ended.num_tokens,
-            buffers=ended.summary.buffers,
+            snapshot.participation.num_workers,
+            snapshot.participation.staleness,
+            is_dense=snapshot.is_dense,
+            max_change=snapshot.summary.max_change,
+            num_tokens=snapshot.num_tokens,
+            buffers=snapshot.summary.buffers,
         )
 
-    def _check_and_record(self, result: RoundResult, ended: EndedRound) -> RoundResult:
+    def _check_and_record(self, result: RoundResult, snapshot: RoundSnapshot) -> RoundResult:
         if self.can_evaluate and result.is_merged_directly:
             result = replace(result, loss_change=self.outer.check_loss(result, self.evaluate))
         if self.drift_correction is not None:
             result = self.drift_correction.record_update(result)
-        self.model.note_update(result, ended.step)
-        return replace(result, step=ended.step)
+        self.model.note_update(result, snapshot.step)
+        return replace(result, step=snapshot.step)
 
     def compute_update_and_save(
-        self, ended: EndedRound, compress: Compress, save: Callable[[Tensors], None]
+        self, snapshot: RoundSnapshot, compress: Compress, save: Callable[[Tensors], None]
     ) -> RoundResult:
         """Like `compute_update`, but also save the state from which training continues if the update is published.
 
         Args:
             save: Reads the tensors in order, and must keep nothing if reading one raises. It may get its own thread.
         """
-        counters = {"learner.counters": np.array([ended.step, 0, 0], np.int64)}
+        counters = {"learner.counters": np.array([snapshot.step, 0, 0], np.int64)}
         if self.mirror is None or not self.saves_state:
-            result = self.compute_update(ended, compress)
-            save({**ended.inner_state, **self.outer.state(), **counters} if self.saves_state else {})
+            result = self.compute_update(snapshot, compress)
+            save({**snapshot.inner_state, **self.outer.state(), **counters} if self.saves_state else {})
             return result
 
         # With a mirror, the state is a copy, which another thread can write meanwhile. It writes the inner optimizer's
         # part during the compression, and the outer optimizer's during the check. The counters complete the file.
         compressed: Future[Tensors] = Future()
         checked: Future[Tensors] = Future()
-        state = {**ended.inner_state, **_defer(self.outer.state(), compressed), **_defer(counters, checked)}
+        state = {**snapshot.inner_state, **_defer(self.outer.state(), compressed), **_defer(counters, checked)}
         with ThreadPoolExecutor(1, thread_name_prefix="saving") as thread:
             try:
                 saving = thread.submit(save, state)
-                result = compress(ended)
+                result = compress(snapshot)
                 compressed.set_result(self.outer.state())
-                result = self._check_and_record(result, ended)
+                result = self._check_and_record(result, snapshot)
                 checked.set_result(counters)
             finally:  # After an error, this makes `save` fail instead of waiting forever.
                 compressed.cancel()

@@ -19,7 +19,7 @@ from spikemesh.swarm.node import Node
 from spikemesh.utils.files.scratch import Blob
 
 if TYPE_CHECKING:
-    from spikemesh.diloco.learner import EndedRound, Learner
+    from spikemesh.diloco.learner import Learner, RoundSnapshot
     from spikemesh.diloco.outer.result import RoundResult
 
 COPY_CHECK_UPDATES = 1024
@@ -43,6 +43,8 @@ class Wait(NamedTuple):
 class RoundPolicy(Protocol):
     """Decides about a worker's rounds. The methods with a body are optional.
 
+    A policy publishes one update per round, either as a whole or in *fragments* that are due one after the other.
+
     `publish` and `set_training` are called in the node's event loop, `compress` in a job, and the methods that begin
     with `note` in the loop's thread. Any of these threads may ask the questions, which must change nothing.
     """
@@ -52,8 +54,16 @@ class RoundPolicy(Protocol):
     def applies(self) -> bool:
         """Return whether this policy suits the node's current role."""
 
+    def has_fragments(self) -> bool:
+        """Return whether an update has several fragments.
+
+        A round then copies nothing as large as the model. The state is saved only when training stops, and the held-out
+        loss is that of the live weights.
+        """
+        return False
+
     def count_steps_left(self, learner: Learner) -> float:
-        """Return the number of steps until the round ends: 0 if it is over, and infinity if that is not known."""
+        """Return the steps until an update or a fragment is due: 0 if one is, and infinity if that is not known."""
 
     def is_publishing_overdue(self, learner: Learner) -> bool:
         """Return whether the loop has trained as much as it may while the previous round is still being published."""
@@ -72,8 +82,8 @@ class RoundPolicy(Protocol):
 
     # --- The update
 
-    def compress(self, learner: Learner, ended: EndedRound, records: RecordSet) -> RoundResult:
-        """Move a round's changes out of the live weights. `records` are those of the merged weights.
+    def compress(self, learner: Learner, snapshot: RoundSnapshot, records: RecordSet) -> RoundResult:
+        """Move the changes that are due out of the live weights. `records` are those of the merged weights.
 
         Raises:
             UpdateWithheld: If the changes are not finite or far out of scale.
@@ -91,8 +101,16 @@ class RoundPolicy(Protocol):
     def note_step(self, duration_s: float) -> None:
         return None
 
-    def note_round_end(self) -> None:
-        """Note that a round has ended. `compress` follows, and then `publish` unless the update is withheld."""
+    def note_due(self, learner: Learner) -> bool:
+        """Note that `compress` follows, and then `publish` unless the update is withheld.
+
+        Returns:
+            Whether the round ends with this. Otherwise a further fragment follows.
+        """
+        return True
+
+    def note_discard(self) -> None:
+        """In a job, note that the local changes are discarded."""
         return None
 
     def note_weights(self, records: RecordSet) -> None:
@@ -119,8 +137,8 @@ class MemberRounds(RoundPolicy):
     def is_publishing_overdue(self, learner: Learner) -> bool:
         return learner.round_steps >= learner.round_length.max_lag_steps
 
-    def compress(self, learner: Learner, ended: EndedRound, records: RecordSet) -> RoundResult:
-        return learner.compress_largest(ended, records)
+    def compress(self, learner: Learner, snapshot: RoundSnapshot, records: RecordSet) -> RoundResult:
+        return learner.compress_largest(snapshot, records)
 
     async def publish(self, update: Update, delta: Blob) -> None:
         """Publish an update. Raise `DuplicateKey` if a copy of this node publishes with the same key."""

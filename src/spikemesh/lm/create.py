@@ -31,6 +31,7 @@ from spikemesh.run.create import ADMIN_KEEP_GB, write_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import TensorFileLayout
 from spikemesh.swarm.codec.records import MAX_PACKED_FILES_BYTES
+from spikemesh.swarm.crdt.aggregates import choose_num_fragments
 from spikemesh.swarm.crdt.records import Ancestry
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes, iter_spans
@@ -121,7 +122,7 @@ def create_run(
             tensors = family.iter_initial_tensors(text, seq_len=train.seq_len, seed=seed)
             return write_weights_blob(store, family, tensors, progress)
 
-    description = _describe_run(Preset(family, train, preset.outer), dataset)
+    description = _describe_run(Preset(family, train, preset.outer), dataset, public=public)
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
     return TokenizerFit(len(family.tokenizer), family.vocab_size, text.bytes_per_token)
 
@@ -205,18 +206,23 @@ def create_run_from_weights(
         return write_weights_blob(store, preset.family, tensors, progress)
 
     dataset = dataset or NewDataset()
-    description = _describe_run(preset, dataset)
+    description = _describe_run(preset, dataset, public=public)
     if ancestry is not None:
         description["ancestry"] = ancestry
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
 
 
 def check_round_length(preset: Preset, *, public: bool) -> None:
-    """Raise `ValueError` if a private run sets the length of guests' rounds."""
+    """Raise `ValueError` if a private run has settings for the rounds of guests."""
     if preset.outer.round_s and not public:
         raise ValueError(
             "outer.round_s sets the rounds of guests, and a private run has none. Make the run public, or set "
             "train.inner_steps instead and outer.round_s to 0"
+        )
+    if preset.outer.fragments and not public:
+        raise ValueError(
+            "outer.fragments sets how guests send the model, and a private run has none. Make the run public, or set "
+            "outer.fragments to 0"
         )
 
 
@@ -234,7 +240,9 @@ def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str
     )
 
 
-def _describe_run(preset: Preset, dataset: NewDataset) -> dict[str, Any]:
+def _describe_run(preset: Preset, dataset: NewDataset, *, public: bool) -> dict[str, Any]:
+    outer = preset.outer
+    num_fragments = outer.fragments or choose_num_fragments(preset.family.num_parameters, outer.round_s)
     return {
         "architecture": preset.family.name,
         "model": preset.model.to_dict(),
@@ -247,6 +255,7 @@ def _describe_run(preset: Preset, dataset: NewDataset) -> dict[str, Any]:
         "budget_tokens": preset.train.budget_tokens,
         "round_tokens": preset.train.round_tokens,
         "round_s": preset.outer.round_s or None,
+        "num_fragments": num_fragments if public else 1,
     }
 
 

@@ -76,7 +76,10 @@ def make_policy(node: Node) -> GuestRounds:
 
 
 def build_screening_model(
-    preset: Preset, draw_sequences: Callable[[int, int], Tokens], options: NodeConfig | None = None
+    preset: Preset,
+    draw_sequences: Callable[[int, int], Tokens],
+    options: NodeConfig | None = None,
+    num_fragments: int = 1,
 ) -> ScreeningModel:
     """Return the functions with which an aggregator screens updates. This needs neither a node nor a run.
 
@@ -85,9 +88,10 @@ def build_screening_model(
         draw_sequences: Takes S and L + 1, and returns new tokens [S, L + 1] on each call. `RandomText` has such a
             method. The model and the device decide S (see `TrainConfig.count_screening_sequences`).
         options: The node's options, which choose the device. The default is the CPU of a node that does not train.
+        num_fragments: The number of aggregates in a round. With several, each is tested on a smaller sample.
     """
     options = options or NodeConfig(device="cpu", train=False)
-    get_screener = cache(partial(_make_screener, preset, draw_sequences, options))
+    get_screener = cache(partial(_make_screener, preset, draw_sequences, options, num_fragments))
     return ScreeningModel(
         compute_gradient=lambda theta: get_screener().compute_gradient(theta),
         compare_losses=lambda thetas: get_screener().compare_losses(thetas),
@@ -134,7 +138,7 @@ def make_screening_model(
             raise DataError(f"{problem}, but {error.problem}", hint=hint) from error
 
     if is_aggregator:
-        _make_screener(preset, draw_sequences, config)
+        _make_screener(preset, draw_sequences, config, genesis.num_fragments)
         # The node must still start if the dataset's server is down, or if the admin has named a broken dataset. It
         # tries again for each cohort.
         tolerated: tuple[type[Exception], ...] = (DataUnavailable,)
@@ -144,10 +148,13 @@ def make_screening_model(
             tolerated = (DataError,)  # Its host may restore the run's dataset, or the admin may replace it.
         with contextlib.suppress(*tolerated):
             draw_sequences(1, 1)
-    return replace(build_screening_model(preset, draw_sequences, config), estimate_change=estimate_change, steer=steer)
+    model = build_screening_model(preset, draw_sequences, config, genesis.num_fragments)
+    return replace(model, estimate_change=estimate_change, steer=steer)
 
 
-def _make_screener(preset: Preset, draw_sequences: Callable[[int, int], Tokens], options: NodeConfig) -> Screener:
+def _make_screener(
+    preset: Preset, draw_sequences: Callable[[int, int], Tokens], options: NodeConfig, num_fragments: int
+) -> Screener:
     """Choose the device and the size of a sample. This does not allocate the model yet."""
     require_extras("train", what="screening guests' updates, which an aggregator of a public run does,")
     import torch
@@ -160,5 +167,10 @@ def _make_screener(preset: Preset, draw_sequences: Callable[[int, int], Tokens],
     plan = plan_screening(
         preset.family, preset.train, device=options.device, precision=options.precision, is_training=options.train
     )
-    num_sequences = preset.train.count_screening_sequences(on_cpu=plan.device == "cpu")
-    return Screener(preset.family, plan, partial(draw_sequences, num_sequences, preset.train.seq_len + 1))
+    config = preset.train
+    on_cpu = plan.device == "cpu"
+    num_sequences = config.count_screening_sequences(on_cpu=on_cpu)
+    num_loss_sequences = config.count_loss_test_sequences(on_cpu=on_cpu, num_fragments=num_fragments)
+    draw_sample = partial(draw_sequences, num_sequences, config.seq_len + 1)
+    draw_loss_sample = partial(draw_sequences, num_loss_sequences, config.seq_len + 1)
+    return Screener(preset.family, plan, draw_sample, draw_loss_sample)

@@ -343,6 +343,8 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
         events.emit(problem)
     if training.ranks is not None:
         send_setup(training.ranks, family, train_config, plan, config.micro_batch)
+    # A job on one fragment is too short to be worth a copy of the whole model in main memory.
+    has_fragments = genesis.num_fragments > 1 and session.node.role == "guest"
     make_trainer = training.make_trainer or Trainer
     return make_trainer(
         family,
@@ -357,6 +359,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
         plan=plan,
         ranks=training.ranks,
         scratch_folder=session.folder.path,
+        in_background=False if has_fragments else None,
         on_shrink=lambda plan: events.emit(
             Notice.warning(
                 Code.RAN_OUT_OF_MEMORY, f"ran out of memory; repeating the step with: {plan}", plan=str(plan)

@@ -86,6 +86,8 @@ class EarlierRun:
         # The admin may have lowered the budget only to end the old run.
         values["train.budget_tokens"] = self.genesis.budget_tokens
         values["outer.round_s"] = settings.round_s if public and settings.round_s else 0.0
+        if not public:
+            values["outer.fragments"] = 0
         return values
 
     def inherit_dataset(self) -> NewDataset | None:

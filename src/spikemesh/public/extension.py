@@ -55,9 +55,9 @@ class PublicExtension(Extension):
         return encode(self.aggregator.queue.answer(peer_id, submission))
 
     async def hand_over(self) -> None:
-        """Let a guest deliver its last update, and an aggregator publish its open cohort."""
+        """Let a guest deliver its last update, and an aggregator publish its open cohorts."""
         await self.guest.flush(HAND_OVER_TIMEOUT_S)
-        if self.aggregator is not None and await self.aggregator.close_cohort():
+        if self.aggregator is not None and await self.aggregator.hand_over():
             async with give_up_after(HAND_OVER_TIMEOUT_S):
                 await self._node.wait_until_fetched()
 

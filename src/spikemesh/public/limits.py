@@ -63,6 +63,9 @@ def find_rejection(update: Update, records: RecordSet) -> Rejection | None:
         return Rejection.ROLLED_BACK
     if records.is_budget_spent:
         return Rejection.FINISHED
-    if update.seq <= records.find_max_seq(update.signer):
+    # A fragment that has missed its cohort is still new after an aggregate has listed the rest of its update.
+    listed_seq = records.find_max_seq(update.signer)
+    min_seq = listed_seq if records.roster.genesis.num_fragments > 1 else listed_seq + 1
+    if update.seq < min_seq:
         return Rejection.COPY
     return None

@@ -15,12 +15,15 @@ from msgspec import Meta
 from spikemesh.swarm.codec import ExtensionReply, ExtensionRequest, PeerInfo
 from spikemesh.swarm.codec.canonical import encode, parse
 from spikemesh.swarm.codec.messages import Counter, EncodedRecord, Size, check_peer
-from spikemesh.swarm.crdt.records import MAX_COUNTER
+from spikemesh.swarm.crdt.records import MAX_COUNTER, MAX_FRAGMENTS
 from spikemesh.swarm.sync.rpc import REQUEST_TIMEOUT_S, call_peer
 from spikemesh.swarm.transport import PeerAddress, Transport
 
 MAX_OTHER_AGGREGATORS = 4
 MAX_OUTCOMES = 16
+
+FragmentIndex = Annotated[int, Meta(ge=0, lt=MAX_FRAGMENTS)]
+Seconds = Annotated[float, Meta(ge=0, le=MAX_COUNTER)]
 
 
 class Rejection(StrEnum):
@@ -64,21 +67,22 @@ FAULTS = frozenset(Rejection) - BLAMELESS - {Rejection.SCALED_DOWN, Rejection.WI
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
-    """Offers the sender's own update to an aggregator. The guest repeats it until the delta is downloaded.
+    """Offers a fragment of the sender's update to an aggregator. The guest repeats it until the delta is downloaded.
 
     Without a `record`, the guest only *checks in*: it asks for a slot in a cohort, and for the outcomes of its updates.
     `start_time_s` is the Unix time at which the guest's node has started. It tells two copies of one folder apart.
     """
 
     record: EncodedRecord | None = None
-    start_time_s: Annotated[float, Meta(ge=0, le=MAX_COUNTER)] = 0.0
+    start_time_s: Seconds = 0.0
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
-    """What has become of the guest's update with this sequence number. Without a `rejection`, it was used."""
+    """What has become of a fragment of the guest's update `seq`. Without a `rejection`, it was used."""
 
     seq: Counter
     rejection: Rejection | None
+    fragment: FragmentIndex = 0
 
 
 SubmissionState = Literal["ready", "downloading", "queued", "judged", "later", "full"]
@@ -92,20 +96,22 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True):
             "queued" once the aggregator has it. "judged" if `outcomes` says whether the offered update was used or
             rejected. "later" if the guest must offer it again after this cohort, and "full" if there is no slot for
             this guest, which may then try another aggregator.
-        due_s: When the guest should hand over its next update, in seconds from now.
-        max_bytes: How large that update may be, if it is to arrive in time.
-        outcomes: What has become of this guest's recent updates, oldest first.
+        due_s: For each fragment, when the guest should next hand it over, in seconds from now.
+        max_bytes: How large all fragments of an update may be together, if they are to arrive in time.
+        outcomes: What has become of this guest's recent fragments, oldest first.
         follows_older_process: Whether this key's previous submission had an earlier `start_time_s`.
         aggregate_seq: The sequence number of the sender's newest aggregate. It shows how many the guest lacks.
+        awaited_seq: The highest sequence number that the aggregate with the offered fragment can have.
         other_aggregators: Where else to ask if this aggregator is full. A newcomer's ticket may be older than they are.
     """
 
     state: SubmissionState
-    due_s: Annotated[float, Meta(ge=0, le=MAX_COUNTER)]
+    due_s: Annotated[tuple[Seconds, ...], Meta(min_length=1, max_length=MAX_FRAGMENTS)]
     max_bytes: Size
     outcomes: Annotated[tuple[Outcome, ...], Meta(max_length=MAX_OUTCOMES)] = ()
     follows_older_process: bool = False
     aggregate_seq: Counter = 0
+    awaited_seq: Counter = 0
     other_aggregators: Annotated[tuple[PeerInfo, ...], Meta(max_length=MAX_OTHER_AGGREGATORS)] = ()
 
 

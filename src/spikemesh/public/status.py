@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -10,7 +11,7 @@ from msgspec.structs import replace
 from spikemesh.notices import Code, Notice
 from spikemesh.public.aggregator.aggregator import Aggregator
 from spikemesh.public.guest.guest import Guest
-from spikemesh.public.guest.state import Delivering, Training, Waiting
+from spikemesh.public.guest.state import Training, Waiting
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.reasons import REASONS
 from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, ScreenedGuest
@@ -41,8 +42,7 @@ def describe_guest(guest: Guest) -> GuestStatistics:
     pending = set(sent.list_pending())
     if outbox.newest is not None and outbox.newest.body.signer == node.id:
         last_seq = max(aggregated_seq, outbox.newest.body.seq)
-        if outbox.unsent is not None:
-            pending.add(last_seq)
+        pending.update(record.body.seq for record in outbox.unsent)
     num_pending = sum(seq > aggregated_seq for seq in pending)
     num_unused = records.count_unused(node.id) + last_seq - aggregated_seq - num_pending
     statistics = GuestStatistics(
@@ -60,15 +60,16 @@ def describe_guest(guest: Guest) -> GuestStatistics:
 
 
 def _estimate_credit_in_s(guest: Guest, *, has_pending: bool) -> float | None:
-    """Bound the time until a guest's next credit. Each update's aggregate comes before the next update is due."""
+    """Bound the time until a guest's next credit. Each update is listed before the next one's last fragment is due."""
     round_s = guest.round_s
     match guest.state:
         case Waiting():
             return None
-        case Training(due_s):
-            remaining_s = max(0.0, due_s - guest.node.clock.boottime_s())
-            return remaining_s if has_pending else remaining_s + round_s
-        case Delivering() if not has_pending:
+        case Training(due_s) if math.isfinite(due_s[-1]):
+            remaining_s = max(0.0, due_s[-1] - guest.node.clock.boottime_s())
+            is_last_sent = guest.outbox.newest is not None and guest.outbox.newest.body.fragment == len(due_s) - 1
+            return remaining_s if has_pending and is_last_sent else remaining_s + round_s / len(due_s)
+        case Training() if not has_pending:
             return 2 * round_s  # An aggregate has overtaken the receipt, so the next round has only just begun.
         case _:
             return round_s if has_pending else None
@@ -107,7 +108,7 @@ def describe_aggregator(aggregator: Aggregator, node: Node) -> AggregatorStatist
         num_queued=aggregator.queue.num_updates,
         num_aggregates=num_sealed + num_unsealed,
         round_s=aggregator.schedule.round_s,
-        round_left_s=aggregator.schedule.remaining_s,
+        round_left_s=aggregator.schedule.compute_remaining_s(len(aggregator.schedule.fragments) - 1),
         num_recent=log.recent.total(),
         num_recent_used=log.recent[None],
         is_recent_established=log.is_recent_established,

@@ -26,7 +26,8 @@ class Deep(Family):
 
 
 family = Deep(Deep.Config())
-screener = screening.Screener(family, DevicePlan(micro_batch=16), lambda: np.zeros((16, 1025), np.int64))
+draw_sample = lambda: np.zeros((16, 1025), np.int64)
+screener = screening.Screener(family, DevicePlan(micro_batch=16), draw_sample, draw_sample)
 for thread in [ThreadPoolExecutor(1) for _ in range(4)]:
     thread.submit(screener.compute_gradient, np.zeros(family.num_parameters, np.float32)).result()
     print(psutil.Process().memory_info().rss)

@@ -17,7 +17,8 @@ from spikemesh.errors import InsufficientMemory, InvalidData
 from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Bytes
 from spikemesh.lm.train import TrainConfig, Trainer, evaluate_loss
-from spikemesh.public.guest.rounds import extract_signs
+from spikemesh.public.guest.sending import extract_signs
+from spikemesh.public.signs import Selection
 from spikemesh.swarm.codec import write_tensors
 from testbed.deltas import decode_delta
 from tests.lm.train.gru import GruFamily
@@ -187,5 +188,6 @@ def test_guest_leaves_a_frozen_parameter_alone(train_config: TrainConfig, text: 
     module = family.build()
     trainer = Trainer(family, train_config, OuterConfig(), ParameterVector(module)[:], text, seed=0)
     trainer.train(1, 0.5)
-    extract_signs(trainer.learner.outer, num_workers=2)
+    outer = trainer.learner.outer
+    extract_signs(outer, slice(0, outer.num_coordinates), Selection(), momentum=0.2)
     assert trainer.model.frozen.equal(module.frozen)

@@ -332,7 +332,7 @@ async def test_finished_model_does_not_change(mesh: Mesh, model: QuadraticModel)
     await asyncio.gather(*(guest.train(5) for guest in guests))
     await mesh.clock.sleep(ROUND_S)
     await mesh.settle()
-    assert founder.ledger.records.num_tokens == 4 * ROUND_TOKENS
+    assert founder.ledger.records.num_tokens == 6 * ROUND_TOKENS, "the round that reaches the budget is the last"
     assert not get_aggregator(founder).queue.num_updates and not any(
         get_guest(guest.node).outbox.unsent for guest in guests
     )
@@ -387,11 +387,11 @@ async def test_discarded_branch_takes_the_remainder_with_it(mesh: Mesh, model: Q
     await guest.train(40)
     await mesh.train(0, 60)
     screening = get_aggregator(second)._screening
-    assert screening.remainder is not None
+    assert screening.get_remainder(0) is not None
     mesh.split()
     await mesh.wait_until(lambda: collect_statistics(second).num_discarded > 0, timeout_s=900)
     await mesh.clock.sleep(1)
-    assert screening.remainder is None
+    assert screening.get_remainder(0) is None
 
 
 async def test_huge_claims_in_a_run_without_a_budget_do_not_end_the_aggregator(

@@ -190,7 +190,7 @@ async def test_moderation_drops_waiting_work_and_clears_the_remainder(run: Run, 
     founder = run.admin
     await attacker.wait_for_outcomes([attacker.sign(1)])
     screening = get_aggregator(founder)._screening
-    assert screening.remainder is not None
+    assert screening.get_remainder(0) is not None
     first_id = next(iter(founder.ledger.records)).id
     decision = {
         "ban": BanKey(peer_id(FIRST_KEY)),
@@ -215,7 +215,7 @@ async def test_moderation_drops_waiting_work_and_clears_the_remainder(run: Run, 
         await run.cluster.wait_until(lambda: bool(get_aggregator(founder).queue.waiting), timeout_s=10)
         await founder.admin.apply(decision[action])
         await run.cluster.clock.sleep(0.01)
-        assert get_aggregator(founder)._screening.remainder is None  # A rollback replaces the screening.
+        assert get_aggregator(founder)._screening.get_remainder(0) is None  # A rollback replaces the screening.
 
     # A retraction is not about this guest, whose update is lost only if it was mixed with the old remainder.
     expected = {
@@ -225,5 +225,5 @@ async def test_moderation_drops_waiting_work_and_clears_the_remainder(run: Run, 
     }[action]
     assert await attacker.wait_for_outcomes([record]) == [expected]
     assert run.count_aggregated(record.body.signer) == (expected is None)
-    assert (get_aggregator(founder)._screening.remainder is None) == (expected is not None)
+    assert (get_aggregator(founder)._screening.get_remainder(0) is None) == (expected is not None)
     assert any("withheld an aggregate, because a ban" in str(event) for event in events) == is_closing

@@ -48,7 +48,7 @@ def play(
         for key in (*idle, *working):
             if slots.take(key) and key in working:
                 slots.record_work(key)
-        slots.end_cohort(traffic, set())
+        slots.end_round(traffic, set())
     return set(slots.holders)
 
 

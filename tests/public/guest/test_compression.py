@@ -14,12 +14,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
+from spikemesh.diloco.learner import RoundSnapshot, RoundSummary
 from spikemesh.diloco.mirror import Mirror
 from spikemesh.diloco.outer import OuterConfig, OuterOptimizer
+from spikemesh.diloco.outer.result import Participation
 from spikemesh.diloco.outer.step import UNSENT_DECAY, Floats
 from spikemesh.errors import UpdateWithheld
 from spikemesh.lm.train.trainer import DeviceWeights
-from spikemesh.public.guest.rounds import MAX_MOMENTUM, compute_guest_momentum, extract_signs
+from spikemesh.public.fragments import Fragment
+from spikemesh.public.guest.sending import MAX_MOMENTUM, FragmentSender, compute_guest_momentum
 from spikemesh.public.signs import Selection, SignDelta, read_signs
 from spikemesh.swarm.codec import view_weights, write_tensors
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, vector
@@ -28,9 +31,12 @@ from tests.diloco.outer.test_optimizer import SIZE, get_live, make_noise, make_o
 QUARTER_BYTES = Selection(4).count_bytes(SIZE)
 
 
-def send(optimizer: OuterOptimizer, num_workers: int = 8, **options: Any) -> Floats:
+def send(optimizer: OuterOptimizer, num_workers: int = 8, max_change: float = math.inf, **options: Any) -> Floats:
     """End a round, and return the values [A] that its aggregator reads."""
-    delta = extract_signs(optimizer, num_workers, **options)
+    sender = FragmentSender([Fragment(0, slice(0, optimizer.num_coordinates), ())])
+    participation = Participation(num_workers, staleness=0.0)
+    snapshot = RoundSnapshot(participation=participation, step=1, num_tokens=1, summary=RoundSummary(max_change))
+    delta = sender.compress(optimizer, snapshot, 0, **options).delta
     return read_signs(delta, num_coordinates=optimizer.num_coordinates)[:]
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from spikemesh.errors import DuplicateKey, PeerRefused, PeerUnreachable
 from spikemesh.notices import Code
-from spikemesh.public.aggregator.publishing import publish_aggregate
+from spikemesh.public.aggregator.publishing import Publisher
 from spikemesh.public.guest.choice import rank_aggregators
 from spikemesh.public.guest.guest import Guest
 from spikemesh.public.guest.sent_updates import SentUpdates
@@ -26,7 +26,6 @@ from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import find_notices
 from spikemesh.run.monitor.metrics import list_metrics
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.sync.backend import NodeContext
 from testbed.simulator.fixtures import peer_id
 from testbed.simulator.guests import (
     PUBLIC_GENESIS,
@@ -87,12 +86,14 @@ async def test_guests_leave_an_aggregator_with_a_useless_gradient_and_it_warns(
 async def test_guest_leaves_an_aggregator_that_wastes_its_updates_in_silence(
     mesh: Mesh, model: QuadraticModel, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    def publish_unless_first(context: NodeContext, *arguments: Any) -> bool:
-        return context is first.context or publish_aggregate(context, *arguments)
+    publish_aggregate = Publisher.publish_aggregate
+
+    def publish_unless_first(publisher: Publisher, *arguments: Any) -> bool:
+        return publisher._context is first.context or publish_aggregate(publisher, *arguments)
 
     first = await mesh.join(0, screening=model.screening)
     await add_second_aggregator(mesh, model)
-    monkeypatch.setattr("spikemesh.public.aggregator.aggregator.publish_aggregate", publish_unless_first)
+    monkeypatch.setattr(Publisher, "publish_aggregate", publish_unless_first)
     if fault == "forgets":
         get_aggregator(first).queue.log.get_outcomes = lambda key: ()
     elif fault == "cannot download":

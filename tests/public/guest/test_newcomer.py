@@ -14,7 +14,7 @@ from spikemesh.errors import PeerUnreachable
 from spikemesh.public.aggregator.traffic import MIN_SLOTS
 from spikemesh.public.extension import PublicExtension
 from spikemesh.public.guest.guest import MAX_UNANSWERED, SMALL_MODEL_BYTES
-from spikemesh.public.guest.state import Applying, Delivering, Idle, Obstacle, Starting, Training, Waiting
+from spikemesh.public.guest.state import Applying, Idle, Obstacle, Starting, Training, Waiting
 from spikemesh.public.limits import MIN_GRACE_S
 from spikemesh.run.config.link import Link
 from spikemesh.swarm.clock import run_inline
@@ -131,4 +131,4 @@ async def test_newcomer_keeps_its_slot_until_it_trains_and_then_delivers(
     running.cancel()
     assert trainer.num_used == 2 and newcomer.id not in holders
     kinds = [kind for kind, _ in groupby(states, type)]
-    assert kinds == [Idle, Applying, Starting, Training, Delivering, Training, Delivering, Idle]
+    assert kinds == [Idle, Applying, Starting, Training, Idle]

@@ -155,7 +155,7 @@ def test_a_new_key_is_suspected_by_its_scaled_update(run: ToyRun) -> None:
 
 
 def test_a_remainder_that_has_become_harmful_is_shortened(run: ToyRun) -> None:
-    run.aggregator.remainder = 8 * get_values(submit_poison(run, 0, 20))
+    run.aggregator._fragments[0].remainder = 8 * get_values(submit_poison(run, 0, 20))
     closed = run.close(submit_safely(run))
     assert closed.rejections == (None, None) and closed.step_length < 1
 
@@ -209,5 +209,5 @@ def test_an_aggregate_is_withheld_without_blame_if_even_its_shortest_step_is_har
     run.establish(range(3))
     closed = run.close(run.submit_all(range(3)))
     assert closed.rejections == (Rejection.WITHHELD,) * 3
-    assert not closed.entries and run.aggregator.remainder is None
+    assert not closed.entries and run.aggregator.get_remainder(0) is None
     assert all(guest.is_established for guest in run.aggregator.guests.values())

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from spikemesh.public.fragments import split_model
 from spikemesh.public.screening.outer_step import (
     DAMPING,
     MAX_OUTER_LR,
@@ -51,7 +52,14 @@ def orthogonalize_by_svd(matrix: Floats) -> np.ndarray:
 
 
 def make_outer(tensors: Sequence[TensorSpec] = TENSORS, multipliers: Sequence[LrMultiplier] = ()) -> OuterStep:
-    return OuterStep(tensors=tensors, lr_multipliers=multipliers, fixed_point_exponent=EXPONENT, scratch_folder=None)
+    (whole,) = split_model(tensors, 1)
+    return OuterStep(
+        fragment=whole,
+        num_coordinates=whole.num_coordinates,
+        lr_multipliers=multipliers,
+        fixed_point_exponent=EXPONENT,
+        scratch_folder=None,
+    )
 
 
 @given(st.integers(1, 40), st.integers(1, 40), st.integers(1, 40), st.integers(-15, 15), st.integers(0, 1000))

@@ -77,8 +77,8 @@ def test_newcomers_on_a_plateau_count_in_full_within_four_rounds() -> None:
 def test_a_restarted_aggregator_uses_and_establishes_newcomers_on_a_plateau() -> None:
     run = reach_plateau(range(8))
     run.aggregator = run.make_aggregator()
-    run.aggregator.skip_round()
-    run.aggregator.skip_round()
+    run.aggregator.end_round()
+    run.aggregator.end_round()
     assert train_on_plateau(run, range(100, 108), num_rounds=2) >= 0.9
     train_on_plateau(run, range(100, 108), num_rounds=2)
     assert any(run.get(guest).is_established for guest in range(100, 108))

@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from spikemesh.errors import DataUnavailable, SpikemeshError
-from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening import outer_step
 from spikemesh.public.screening.cohort import Submitted
 from spikemesh.public.screening.screening import ClosedCohort
@@ -27,7 +26,6 @@ from spikemesh.utils.files import scratch
 from tests.public.screening.toy import (
     EXPONENT,
     GAINS,
-    ROUND_TOKENS,
     Floats,
     ToyRun,
     count_used,
@@ -77,15 +75,6 @@ def test_a_guest_with_a_slow_uplink_counts(stride: int) -> None:
     assert run.get(3).is_established
 
 
-@pytest.mark.parametrize(("max_tokens", "num_used"), [(-5, 0), (0, 0), (1, 1), (2 * ROUND_TOKENS, 2), (10**6, 4)])
-def test_the_update_that_reaches_the_budget_is_the_last(run: ToyRun, max_tokens: int, num_used: int) -> None:
-    run.establish([3])
-    closed = run.close(run.submit_all(range(4)), max_tokens=max_tokens)
-    assert sum(entry.num_tokens for entry in closed.entries) == num_used * ROUND_TOKENS
-    assert closed.rejections.count(Rejection.FINISHED) == 4 - num_used
-    assert not num_used or closed.rejections[3] is None
-
-
 @pytest.mark.parametrize(("num_late", "num_new", "share"), [(5, 0, 1.0), (6, 0, 0.6), (0, 24, 1.0)])
 def test_matrices_take_shorter_steps_if_two_thirds_of_the_peers_get_their_aggregates_late(
     num_late: int, num_new: int, share: float
@@ -102,17 +91,13 @@ def test_matrices_take_shorter_steps_if_two_thirds_of_the_peers_get_their_aggreg
     np.testing.assert_allclose(late[GAINS.stop :], share * prompt[GAINS.stop :], atol=1e-6)
 
 
-def test_an_update_beyond_the_budget_is_not_in_the_step(run: ToyRun) -> None:
-    assert find_factors(run, run.submit_all(range(2)), max_tokens=1) == pytest.approx([1, 0], abs=1e-4)
-
-
 # --- The number of workers
 
 
 @pytest.mark.parametrize("num_idle_rounds", [0, 3])
 def test_the_first_aggregate_assumes_that_each_aggregator_has_as_many_guests(run: ToyRun, num_idle_rounds: int) -> None:
     for _ in range(num_idle_rounds):
-        run.aggregator.skip_round()
+        run.aggregator.end_round()
     assert [count_workers(run, range(4), num_aggregators=3) for _ in range(2)] == [12, 4]
 
 
@@ -125,7 +110,7 @@ def test_members_and_the_guests_of_other_aggregators_count_until_they_have_misse
 
 def test_an_aggregator_without_guests_forgets_workers_too(run: ToyRun) -> None:
     run.close(run.submit_all(range(2)), num_members=5)
-    run.aggregator.skip_round()
+    run.aggregator.end_round()
     assert count_workers(run, range(2)) == 2
 
 
@@ -288,8 +273,8 @@ def test_the_result_does_not_depend_on_tiles_or_files(monkeypatch: pytest.Monkey
         start = run.theta
         for _ in range(2):
             closed = run.close([*run.submit_all(range(3)), run.submit(3, stride=4), run.submit(4, -run.train())])
-        assert run.aggregator.remainder is not None
-        return run.theta - start + run.aggregator.remainder[:], run.theta - start, closed.rejections
+        assert run.aggregator.get_remainder(0) is not None
+        return run.theta - start + run.aggregator.get_remainder(0)[:], run.theta - start, closed.rejections
 
     expected = compute_outcome()
     monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", 1000)
@@ -313,20 +298,18 @@ def test_any_slice_of_the_weights_with_an_aggregate_can_be_read() -> None:
 
 
 @pytest.mark.long
-def test_memory_grows_with_neither_the_cohort_nor_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_grows_with_neither_the_cohort_nor_the_number_of_fragments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)
     monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", 1000)
 
     def measure_peak_bytes(num_chunks: int, num_guests: int) -> int:
-        run = ToyRun(size=num_chunks * CHUNK_COORDINATES)
+        run = ToyRun(size=num_chunks * CHUNK_COORDINATES, num_fragments=num_chunks)
         gradient = -run.downhill
         aggregator = run.make_aggregator(compute_gradient=lambda _: gradient, compare_losses=lambda _: [np.ones(2)] * 3)
-        cohort = run.submit_all(range(num_guests))
+        cohort = run.submit_all(range(num_guests), fragment=0)
         tracemalloc.start()
         try:
-            closed = aggregator.close_cohort(
-                cohort, run.theta, num_aggregators=1, now_s=0, progress=0, max_tokens=math.inf
-            )
+            closed = aggregator.close_cohort(cohort, run.theta, num_aggregators=1, now_s=0, progress=0)
             assert count_used(closed.rejections) == num_guests
             return tracemalloc.get_traced_memory()[1]
         finally:

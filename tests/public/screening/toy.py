@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from spikemesh.public.fragments import split_model
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import Submitted
 from spikemesh.public.screening.model import Losses, ScreeningModel
@@ -75,11 +76,12 @@ class ToyRun:
         calls: How often the aggregators have called each function of the model.
     """
 
-    def __init__(self, size: int = 4096, seed: int = 0) -> None:
+    def __init__(self, size: int = 4096, seed: int = 0, num_fragments: int = 1) -> None:
         block_size = math.prod(BLOCK_SHAPE)
         num_blocks = 3 * size // 4 // block_size
         num_gains = size - num_blocks * block_size
         self.tensors = [make_spec("gains", num_gains), make_spec("matrix", num_blocks, *BLOCK_SHAPE)]
+        self.fragments = split_model(self.tensors, num_fragments)
         self.rng = np.random.default_rng(seed)
         self.theta = np.zeros(size, np.float32)
         self.downhill = self.draw_noise()
@@ -100,7 +102,9 @@ class ToyRun:
             "round_tokens": ROUND_TOKENS,
         }
         model = ScreeningModel(**fields | functions)
-        aggregator = Screening(model, tensors=self.tensors, fixed_point_exponent=EXPONENT, rng=np.random.default_rng(1))
+        aggregator = Screening(
+            model, fragments=self.fragments, fixed_point_exponent=EXPONENT, rng=np.random.default_rng(1)
+        )
         for aggregate in self.aggregates:
             aggregator.observe(aggregate, is_own=False)
         return aggregator
@@ -130,9 +134,10 @@ class ToyRun:
     def submit(self, guest: int, changes: Floats | None = None, *, stride: int = 1, **fields: Any) -> Submitted:
         """Return the next update of `guest`, with the signs of the `changes` [A]. By default it is honest."""
         changes = self.train() if changes is None else changes
-        self._seqs[guest] += 1
+        fragment = self.fragments[fields.get("fragment", 0)]
+        self._seqs[guest] += fragment.index == 0
         seq = self._seqs[guest]
-        delta = SignDelta.from_values(changes, Selection(stride, seq % stride))
+        delta = SignDelta.from_values(changes[fragment.span], Selection(stride, seq % stride))
         update = make_update(make_key(guest), **{"seq": seq} | fields)
         return Submitted(update, delta, update.num_tokens)
 
@@ -149,7 +154,6 @@ class ToyRun:
         num_members: int = 0,
         num_aggregators: int = 1,
         progress: float = 0.0,
-        max_tokens: float = math.inf,
         after_s: float = ROUND_S,
     ) -> ClosedCohort:
         """Have an aggregator close `cohort`, and publish its aggregate. Only that aggregator observes the aggregate.
@@ -158,6 +162,9 @@ class ToyRun:
             num_members: How many members have published an update during this round.
         """
         aggregator = aggregator or self.aggregator
+        if not cohort:
+            aggregator.end_round()
+            return ClosedCohort(rejections=())
         self.now_s += after_s
         for index in range(num_members):
             aggregator.observe(make_update(b"member %d" % index), is_own=False)
@@ -167,8 +174,9 @@ class ToyRun:
             num_aggregators=num_aggregators,
             now_s=self.now_s,
             progress=progress,
-            max_tokens=max_tokens,
         )
+        if cohort[0].update.fragment == len(self.fragments) - 1:
+            aggregator.end_round()
         if closed.entries:
             self.theta = self.theta + to_dense(closed.delta, len(self.theta))
             update = make_update(make_key(id(aggregator)), seq=len(self.aggregates) + 1, aggregate=closed.entries)
@@ -180,8 +188,9 @@ class ToyRun:
         """Close `cohort` without an earlier remainder, and return the whole outer step [A]."""
         self.aggregator.clear_remainder()
         closed = self.close(cohort, **options)
-        assert self.aggregator.remainder is not None
-        return to_dense(closed.delta, len(self.theta)) + self.aggregator.remainder[:]
+        remainder = self.aggregator.get_remainder(0)
+        assert remainder is not None
+        return to_dense(closed.delta, len(self.theta)) + remainder
 
     def establish(self, guests: Iterable[int]) -> None:
         """Have the `guests` train until they are established."""

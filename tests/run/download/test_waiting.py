@@ -131,7 +131,7 @@ async def test_interrupted_download_of_the_weights_goes_on(
 async def test_newcomer_to_a_full_run_says_so_and_downloads_nothing(
     founder: RunFolder, page: mock.Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answer = mock.Mock(return_value=encode(Receipt(state="full", due_s=0, max_bytes=0)))
+    answer = mock.Mock(return_value=encode(Receipt(state="full", due_s=(0,), max_bytes=0)))
     monkeypatch.setattr("spikemesh.swarm.extension.Extension.answer", answer)
     monkeypatch.setattr("spikemesh.public.guest.guest.SMALL_MODEL_BYTES", 0)
     model = ModelFunctions(make_extension=lambda node, *_: PublicExtension(node))
@@ -144,7 +144,7 @@ async def test_newcomer_to_a_full_run_says_so_and_downloads_nothing(
     await asyncio.sleep(SOON_S)
     assert events[-1].code == Code.WAITING_FOR_SLOT
 
-    answer.return_value = encode(Receipt(state="ready", due_s=0, max_bytes=0))
+    answer.return_value = encode(Receipt(state="ready", due_s=(0,), max_bytes=0))
     answer.reset_mock()
     await asyncio.sleep(10)
     assert Code.PEER_CONNECTED in {event.code for event in events} and not task.done()

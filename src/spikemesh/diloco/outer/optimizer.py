@@ -46,7 +46,16 @@ from spikemesh.swarm.codec import (
     open_delta,
     sum_squares,
 )
-from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, is_finite, iter_tiles, multiply_by_lr
+from spikemesh.utils.coordinates import (
+    ChangeFinder,
+    LrMultiplier,
+    Vector,
+    divide_by_lr,
+    is_finite,
+    iter_tiles,
+    iter_tiles_of,
+    multiply_by_lr,
+)
 from spikemesh.utils.files.scratch import Scratch
 
 Floats = npt.NDArray[np.float32]
@@ -89,6 +98,7 @@ class OuterOptimizer:
 
     Attributes:
         merged: The latest merged weights [A]. Treat them as read-only. `rebase` and `reset` may change them in place.
+        num_rounds: The number of rounds that have ended since the last reset.
 
     Example:
         outer = OuterOptimizer(ParameterVector(model), OuterConfig())
@@ -117,26 +127,33 @@ class OuterOptimizer:
         self.scratch_folder = scratch_folder
         self.merged: Floats
         self._merged_file: FileVector | None = None
+        self._changes = ChangeFinder()
         self._keep_merged(live[:] if merged is None else merged)
-        self._num_rounds = 0  # Since the last reset.
+        self.num_rounds = 0
         self._kept_change = 0.0  # The RMS of the local update after the last round, measured like `max_change`.
 
     def rebase(self, theta: Vector) -> None:
-        """Switch to the merged weights `theta` [A], preserving the local update `live - merged`."""
+        """Switch to the merged weights `theta` [A], preserving the local update `live - merged`.
+
+        Only the tiles that have changed are read and written, as far as `theta` tells which those are.
+        """
         self._check_shape(theta)
         file = None if isinstance(theta, np.ndarray) else self._get_merged_file()
-        for (span, local_update), merged in zip(self._iter_local_update(), _read_ahead(theta), strict=True):
+        spans = self._changes.find_changed_tiles(theta)
+        for span, merged in zip(spans, _read_ahead(theta, spans), strict=True):
+            local_update = self.live[span] - self.merged[span]
             self.live[span] = merged + local_update
             if file is not None:
                 file[span] = merged
         self.merged = theta[:].copy() if file is None else file.values
+        self._changes.remember(theta)
 
     def reset(self, theta: Vector) -> None:
         """Make `theta` [A] both the merged and the live weights, like a worker that has just joined."""
         self._check_shape(theta)
         self._keep_merged(theta)
         self._overwrite_live(self.merged)
-        self._num_rounds = 0
+        self.num_rounds = 0
         self._kept_change = 0.0
 
     def _keep_merged(self, theta: Vector) -> None:
@@ -146,6 +163,7 @@ class OuterOptimizer:
             file = self._get_merged_file()
             file.copy_(theta)
             self.merged = file.values
+        self._changes.remember(theta)
 
     def _get_merged_file(self) -> FileVector:
         """Return the place for merged weights that are not an array. Each read would otherwise compute them again."""
@@ -220,8 +238,8 @@ class OuterOptimizer:
         self._check_scale(math.sqrt(sum_of_squares / size) - self._kept_change, max_change)
 
         # The second pass takes those out of the live weights, and encodes them.
-        self._num_rounds += 1
-        momentum = compute_momentum(fraction, num_workers, self._num_rounds)
+        self.num_rounds += 1
+        momentum = compute_momentum(fraction, num_workers, self.num_rounds)
         tiles = self._extract_tiles(top_k, fraction, momentum)
         encoded = encode_tiles(tiles, size, self.scratch_folder, buffers)
         return RoundResult(
@@ -231,8 +249,8 @@ class OuterOptimizer:
             is_clipped=bool(largest_change > math.ldexp(MAX_SENT_VALUE, self.fixed_point_exponent)),
         )
 
-    def end_round(self, max_change: float = math.inf) -> int:
-        """End a round whose changes the caller compresses itself, with `extract`. Return its number, from 1.
+    def end_round(self, max_change: float = math.inf) -> None:
+        """End a round whose changes the caller compresses itself, with `extract`.
 
         Args:
             max_change: As for `compute_update`, which needs neither of these two methods.
@@ -243,25 +261,31 @@ class OuterOptimizer:
         sum_of_squares = 0.0
         for span, local_update in self._iter_local_update():
             sum_of_squares += sum_squares(divide_by_lr(local_update, span, self.lr_multipliers))
-        self._check_scale(math.sqrt(sum_of_squares / self.num_coordinates) - self._kept_change, max_change)
-        self._num_rounds += 1
-        return self._num_rounds
+        change = math.sqrt(sum_of_squares / self.num_coordinates)
+        self._check_scale(change - self._kept_change, max_change)
+        self._kept_change = change  # That is an upper bound, because `extract` only makes the local update smaller.
+        self.num_rounds += 1
 
-    def extract(self, take: Callable[[Floats], Sent]) -> Iterator[Sent]:
-        """Move changes out of the live weights, one tile at a time. Yield what each tile sends.
+    def extract(self, take: Callable[[Floats], Sent], coordinates: slice) -> Iterator[Sent]:
+        """Move changes at these `coordinates` out of the live weights, one tile at a time. Yield what each tile sends.
 
         Args:
             take: Receives a tile of the local update, divided by the learning-rate multipliers. It overwrites that
                 array with the part that stays in the live weights, and returns the part that is sent.
+
+        Raises:
+            UpdateWithheld: If the changes are not finite. Call `reset` afterward.
         """
         sum_of_squares = 0.0
-        for span, local_update in self._iter_local_update():
-            relative = divide_by_lr(local_update, span, self.lr_multipliers)
+        for span in iter_tiles_of(coordinates):
+            relative = divide_by_lr(self.live[span] - self.merged[span], span, self.lr_multipliers)
+            self._check_scale(sum_squares(relative), max_change=math.inf)
             sent = take(relative)
             sum_of_squares += sum_squares(relative)
             self.live[span] = self.merged[span] + multiply_by_lr(relative, span, self.lr_multipliers)
             yield sent
-        self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
+        if coordinates == slice(0, self.num_coordinates):  # Otherwise the bound from `end_round` remains.
+            self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
 
     def _iter_local_update(self) -> Iterator[tuple[slice, Floats]]:
         """Yield each tile's slice, and a new array with `live - merged` for it."""
@@ -330,7 +354,7 @@ class OuterOptimizer:
         shape = (self.num_coordinates,)
         return {
             "local_update": LazyTensor(dtype, shape, lambda: (tile for _, tile in self._iter_local_update())),
-            "num_rounds": np.array([self._num_rounds], np.int64),
+            "num_rounds": np.array([self.num_rounds], np.int64),
             "kept_change": np.array([self._kept_change], np.float64),
         }
 
@@ -350,13 +374,15 @@ class OuterOptimizer:
         check_state(state, spec)
         for span in iter_tiles(self.num_coordinates):
             self.live[span] = self.merged[span] + state["local_update"][span]
-        self._num_rounds = state["num_rounds"][:].item()
+        self.num_rounds = state["num_rounds"][:].item()
         self._kept_change = state["kept_change"][:].item()
 
 
-def _read_ahead(theta: Vector) -> Iterator[Floats]:
-    """Yield the tiles of `theta` [A]. Computing one takes as long as using it, so a thread prepares the next."""
-    first, *others = iter_tiles(theta.shape[0])
+def _read_ahead(theta: Vector, spans: Sequence[slice]) -> Iterator[Floats]:
+    """Yield these tiles of `theta` [A]. Computing one takes as long as using it, so a thread prepares the next."""
+    if not spans:
+        return
+    first, *others = spans
     tile = theta[first]
     with ThreadPoolExecutor(1, thread_name_prefix="reading") as thread:
         for span in others:

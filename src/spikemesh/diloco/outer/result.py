@@ -43,7 +43,7 @@ class Participation(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class RoundResult:
-    """The compressed result of one round, ready to be published."""
+    """The compressed result of one round or of one of its fragments, ready to be published."""
 
     delta: Blob
     """The weight change, in the format of the round's policy. A member's is that of `swarm.codec.delta`."""
@@ -61,3 +61,5 @@ class RoundResult:
     """The held-out loss with the weighted delta minus the loss without it, or None if it was not measured."""
     disagrees: bool = False
     """Whether this worker's updates point another way than the others', which suggests different data."""
+    fragment: int = 0
+    """The part of the model that `delta` holds, if the policy sends it in fragments."""

@@ -8,7 +8,8 @@ The coroutines here run in the node's event loop. The training loop awaits them 
 and calls the other methods directly. `theta` is the flat float32 vector of trainable parameters.
 
 The optimizer state is saved before each update is published. After a crash, training therefore resumes from the
-last published round. A clean shutdown also saves the state, so training then resumes in the middle of the round.
+last published round. A clean shutdown also saves the state, so training then resumes in the middle of the round. A
+policy with fragments saves it only then, so after a crash it continues from the merged weights with a fresh optimizer.
 
 After a rollback, the unfinished round and the optimizer state are discarded, because they were computed from weights
 that the admin has rejected.
@@ -52,6 +53,8 @@ PAUSE_POLL_S = 1.0
 
 REBASE_COORDINATES_PER_S = 5_000_000
 """Within a round, two pickups of new merged weights are one second apart for every this many parameters.
+
+With fragments, only those of one fragment count.
 
 Each pickup (a *rebase*) reads the sum of all updates and rewrites all weights. In a large swarm, doing so after every
 update would leave no time for training.
@@ -231,7 +234,8 @@ class RoundManager:
         damage = describe_damaged_file(path, "Training continues with a fresh optimizer state")
         if not path.exists():
             latest = self.records.get_latest(self._node.id)
-            if latest is not None and latest.rollback_id == self.rollback_id:
+            is_expected = latest is not None and latest.rollback_id == self.rollback_id
+            if is_expected and not self.policy.has_fragments():
                 self._node.events.emit(damage)
             return True
         try:
@@ -277,7 +281,10 @@ class RoundManager:
     def _materialize(self, replica: Replica) -> Vector:
         self._last_replica = ref(replica)
         self.records = replica.records
-        self._next_rebase_s = self._node.clock.monotonic_s() + self._ledger.num_coordinates // REBASE_COORDINATES_PER_S
+        num_changed = self._ledger.num_coordinates
+        if self.policy.has_fragments():
+            num_changed //= self._ledger.genesis.num_fragments
+        self._next_rebase_s = self._node.clock.monotonic_s() + num_changed // REBASE_COORDINATES_PER_S
         return self._ledger.materialize(replica.accumulator)
 
     def stop(self) -> None:
@@ -320,10 +327,14 @@ class RoundManager:
             await self._node.clock.sleep(min(PAUSE_POLL_S, wait.poll_s))
         self.pause_reason = None
 
-    def count_update(self, update: Update) -> None:
-        """Count a round whose update the policy has published."""
+    def count_update(self, update: Update, *, ends_round: bool = True) -> None:
+        """Count an update or a fragment that the policy has published."""
         self._seq = update.seq
-        self.num_completed += 1
+        if ends_round:
+            self.num_completed += 1
+
+    async def delete_states(self) -> None:
+        await self._node.offload(self._states.delete_others, None)
 
     async def delete_old_states(self) -> None:
         """Delete all saved states but that of the last published update."""
@@ -340,7 +351,11 @@ class RoundManager:
         self._node.events.emit(Notice.warning(Code.OWN_UPDATE_WITHHELD, text, reason=reason))
 
     def make_update(self, result: RoundResult) -> Update:
-        """Describe the round that has ended, for the policy to sign. Call `save_next_state` first."""
+        """Describe the round or the fragment that is due, for the policy to sign. Call `save_next_state` first."""
+        # The fragments of one update share its number, and come in ascending order.
+        last = self.policy.get_last_update()
+        is_latest = last is not None and last.signer == self._node.id and last.seq == self._seq
+        continues_last = last is not None and is_latest and result.fragment > last.fragment
         return Update(
             run_id=self._ledger.run_id,
             signer=self._node.id,
@@ -349,7 +364,7 @@ class RoundManager:
             weight=result.weight,
             delta_hash=blake3(result.delta).digest(),
             delta_bytes=len(result.delta),
-            seq=self._seq + 1,
+            seq=self._seq if continues_last else self._seq + 1,
             round=min(self.num_completed + 1, MAX_ROUNDS),
             clock=self.records.next_clock,
             version_vector=self.records.make_version_vector(self._node.id),
@@ -359,6 +374,7 @@ class RoundManager:
             name=self._node.name,
             loss_change=result.loss_change,
             disagrees=result.disagrees,
+            fragment=result.fragment,
         )
 
     def save_progress(self, state: Tensors) -> None:

@@ -46,9 +46,11 @@ class SavedStates:
         parts = append_checksum(iter_tensor_file_parts(state, keep_order=True))
         write_file_atomic(self.get_path(seq), parts, cache=False)
 
-    def delete_others(self, seq: int) -> None:
+    def delete_others(self, seq: int | None) -> None:
+        """Delete all states but that of `seq`, if it is given."""
+        kept = set() if seq is None else {self.get_path(seq)}
         with os_errors("cleaning up", self._folder):
-            for path in set(self._folder.glob("*.safetensors")) - {self.get_path(seq)}:
+            for path in set(self._folder.glob("*.safetensors")) - kept:
                 remove_file(path, missing_ok=True)
 
 

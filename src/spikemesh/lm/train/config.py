@@ -27,6 +27,8 @@ MIN_SCREENING_SEQUENCES = 8
 """An aggregator estimates the noise of a loss from the differences between sequences, so it needs several."""
 SCREENING_ROUND_SHARE = 1 / 32
 """On a GPU, they are screened on this share of a round's tokens, which makes a large model's scores far less noisy."""
+MIN_LOSS_TEST_SHARE = 1 / 4
+"""The aggregate of a fragment is tested on at least this share of such a sample."""
 
 CHANGE_PER_STEP = 0.85
 """A round's steps add up like a random walk whose steps have about this size, relative to the learning rate."""
@@ -120,6 +122,11 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         if not on_cpu:
             num_tokens = max(num_tokens, SCREENING_ROUND_SHARE * self.round_tokens)
         return max(MIN_SCREENING_SEQUENCES, math.ceil(num_tokens / self.seq_len))
+
+    def count_loss_test_sequences(self, *, on_cpu: bool, num_fragments: int) -> int:
+        """Return the number of sequences on which an aggregator tests an aggregate. Each fragment gets other ones."""
+        share = max(1 / num_fragments, MIN_LOSS_TEST_SHARE)
+        return max(MIN_SCREENING_SEQUENCES, math.ceil(share * self.count_screening_sequences(on_cpu=on_cpu)))
 
     def with_num_updates(self, num_updates: int) -> Self:
         """Return a copy whose budget is this many rounds, of all workers together."""

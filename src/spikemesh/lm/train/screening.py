@@ -20,7 +20,7 @@ from spikemesh.lm.tokenizer import Tokens
 from spikemesh.lm.train.config import DevicePlan
 from spikemesh.lm.train.failures import explain_out_of_memory
 from spikemesh.lm.train.step import Batch, DeviceModel
-from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.coordinates import ChangeFinder, Vector
 from spikemesh.utils.system.memory import release_freed_memory
 
 Losses = npt.NDArray[np.float64]
@@ -30,17 +30,27 @@ class Screener:
     """Measures weights on fresh text. Only one thread may use it at a time.
 
     It has its own copy of the model, so that a trainer in the same process never has to lend its weights or to wait.
-    Weights and gradients move between the device and main memory one tile at a time.
+    Weights and gradients move between the device and main memory one tile at a time. Only the tiles that have changed
+    are loaded again.
 
     Args:
         plan: The device, precision and micro-batch size (see `plan_screening`).
-        draw_sample: Returns new sequences [S, L + 1] on each call.
+        draw_sample: Returns new sequences [S, L + 1] for a gradient on each call.
+        draw_loss_sample: The same for a comparison of losses.
     """
 
-    def __init__(self, family: Family, plan: DevicePlan, draw_sample: Callable[[], Tokens]) -> None:
+    def __init__(
+        self,
+        family: Family,
+        plan: DevicePlan,
+        draw_sample: Callable[[], Tokens],
+        draw_loss_sample: Callable[[], Tokens],
+    ) -> None:
         self._family = family
         self._plan = plan
         self._draw_sample = draw_sample
+        self._draw_loss_sample = draw_loss_sample
+        self._changes = ChangeFinder()
 
     @cached_property
     def _model(self) -> DeviceModel:
@@ -72,7 +82,7 @@ class Screener:
 
     def compare_losses(self, thetas: Sequence[Vector]) -> list[Losses]:
         """Return the losses [S] of several weights [A] on the same sample. The mean of each is in nats per byte."""
-        sample = self._draw_sample()
+        sample = self._draw_loss_sample()
         bytes_per_sequence = self._family.tokenizer.count_bytes(sample[:, 1:]) / len(sample)
         losses = []
         for theta in thetas:
@@ -82,7 +92,10 @@ class Screener:
 
     def _load(self, theta: Vector) -> DeviceModel:
         with explain_out_of_memory():
-            ParameterVector(self._model.module).copy_(theta)
+            weights = ParameterVector(self._model.module)
+            for span in self._changes.find_changed_tiles(theta):
+                weights[span] = theta[span]
+        self._changes.remember(theta)
         return self._model
 
 

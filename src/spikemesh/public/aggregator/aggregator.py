@@ -1,7 +1,7 @@
-"""Combine the guests' updates into one aggregate per round, while the admin names this node as an aggregator.
+"""Combine the guests' updates into one aggregate per fragment and round, while this node is an aggregator.
 
-`GuestQueue` collects a cohort. After each round of its `Schedule`, the aggregator *closes* that cohort: `Screening`
-turns it into one step in a background thread, and `publish_aggregate` signs the result. See docs/design/aggregation.md.
+`GuestQueue` collects a cohort for each fragment. When its `Schedule` says so, the aggregator *closes* one: `Screening`
+turns it into one step in a background thread, and `Publisher` signs the result. See docs/design/aggregation.md.
 """
 
 from __future__ import annotations
@@ -14,18 +14,19 @@ from blake3 import blake3
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.notices import Code, Notice
-from spikemesh.public.aggregator.publishing import Moderation, find_reason_to_withhold, publish_aggregate
+from spikemesh.public.aggregator.publishing import Publisher
 from spikemesh.public.aggregator.queue import GuestQueue, QueuedUpdate
 from spikemesh.public.aggregator.run_screening import RunScreening, read_conditions
 from spikemesh.public.aggregator.schedule import Schedule
 from spikemesh.public.aggregator.slots import GRACE_ROUNDS
+from spikemesh.public.fragments import split_model
 from spikemesh.public.limits import find_rejection, get_max_update_tokens
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import Submitted
 from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.public.screening.screening import ClosedCohort, Screening
 from spikemesh.run.config.link import Link
-from spikemesh.swarm.crdt import AggregateEntry, RecordSet, Replica, Update
+from spikemesh.swarm.crdt import AggregateEntry, RecordSet, Replica, Update, derive_aggregate_key
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.utils.system.memory import release_freed_memory
@@ -52,7 +53,7 @@ class Aggregator:
 
     Attributes:
         schedule: When the cohorts close.
-        queue: The updates that wait for the next aggregate.
+        queue: The fragments that wait for their aggregates.
         outage: Why the aggregator cannot screen updates now, or None if it can.
     """
 
@@ -64,9 +65,14 @@ class Aggregator:
         self._lock = asyncio.Lock()
         self._is_running = False
         self._has_cohort_failed = False
-        self._member_bytes = 0  # The size of the members' updates that have arrived during this cohort.
-        self.schedule = Schedule(context.ledger, context.clock)
-        self._moderation = Moderation.read(context.ledger.records, context.identity.id)
+        self._member_bytes = 0  # The size of the members' updates that have arrived during this round.
+        genesis = context.ledger.genesis
+        fragments = split_model(genesis.tensors, genesis.num_fragments)
+        # After a restart, the round continues with the fragment after the last one that was published.
+        latest = context.ledger.records.get_latest(derive_aggregate_key(context.identity.id))
+        last_index = len(fragments) - 1 if latest is None else latest.fragment % len(fragments)
+        self.schedule = Schedule(context.ledger, context.clock, fragments, first_index=last_index)
+        self._publisher = Publisher(context)
         self.queue = GuestQueue(node, self.schedule, lambda: self.guests, _derive_secret(context, b"lots"), link)
         self.outage: str | None = None
         node.uploads.favored_keys = self.queue.slots.holders
@@ -87,7 +93,7 @@ class Aggregator:
         return context.has_started.is_set() and context.is_sealer and not context.ledger.is_full
 
     async def run(self) -> None:
-        """Collect and close cohorts until canceled. Call `close_cohort` afterward, to publish the last one."""
+        """Collect and close cohorts until canceled. Call `hand_over` afterward, to publish the last ones."""
         # A node that was offline must first learn of the bans, and of the other aggregators' aggregates.
         await self._context.has_started.wait()
         self._is_running = True
@@ -120,7 +126,8 @@ class Aggregator:
         # The average gradient describes the old text or model, and a guest must not answer for a rate that was too
         # high. A new screening takes the reputations from the aggregates that count.
         if screening is None or screening.conditions != read_conditions(context.ledger.records):
-            screening = await context.offload(RunScreening, context, self._model, _derive_secret(context, b"screening"))
+            secret = _derive_secret(context, b"screening")
+            screening = await context.offload(RunScreening, context, self._model, self.schedule.fragments, secret)
             self.queue.log.forget_recent()
         assert screening is not None
         updates = await context.offload(screening.observe_newest, context.ledger.records)
@@ -131,16 +138,15 @@ class Aggregator:
         elif previous is screening:
             self._member_bytes += sum(update.delta_bytes for update in updates if update.aggregate is None)
 
-        old = self._moderation
-        self._moderation = Moderation.read(context.ledger.records, context.identity.id)
-        if self._moderation != old:
+        old = self._publisher.follow_moderation()
+        if self._publisher.moderation != old:
             await context.offload(screening.clear_remainder)
         # The guests have trained on this aggregator's model, so their work is lost with its branch.
-        is_discarded = self._moderation.num_discarded > old.num_discarded
-        for queued in list(self.queue.waiting.values()):
-            rejection = Rejection.ROLLED_BACK if is_discarded else find_rejection(queued.update, context.ledger.records)
+        is_discarded = self._publisher.moderation.num_discarded > old.num_discarded
+        for update in self.queue.waiting:
+            rejection = Rejection.ROLLED_BACK if is_discarded else find_rejection(update, context.ledger.records)
             if rejection is not None:
-                self.queue.judge(queued.update, rejection)
+                self.queue.judge(update, rejection)
         return screening
 
     def _restore_slots(self, newest_first: Sequence[Update]) -> None:
@@ -179,24 +185,49 @@ class Aggregator:
                 await self._check_outage()
 
     async def close_cohort(self) -> bool:
-        """Screen the downloaded updates now, and publish their aggregate. Return whether there was one."""
+        """Screen the open cohort now, and publish its aggregate. Return whether anything was published."""
         async with self._lock:
-            screening = await self._follow() if self.queue.waiting and self._can_publish() else None
+            has_work = self.queue.waiting or self._publisher.has_credit
+            screening = await self._follow() if has_work and self._can_publish() else None
+            index = self.schedule.open_index
             cohort = self.queue.start_closing()
             has_published = False
             if screening is not None and cohort:
                 has_published = await self._close(screening, cohort)
                 self.schedule.record_closing()
-            elif self._screening is not None and self._context.is_sealer:
-                self._screening.skip_round()
             elif cohort and not self._context.is_sealer:  # The cohort would wait forever.
                 self._report_withheld("the admin has removed this node as an aggregator")
                 for queued in cohort:
                     self.queue.judge(queued.update, Rejection.WITHHELD)
-            self.queue.end_closing(self._member_bytes)
-            self._member_bytes = 0
-            self.queue.log.end_round()
+            self.queue.end_closing(index)
+            if self.schedule.open_index == 0:
+                has_published |= await self._list_guests()
+                self._end_round()
             return has_published
+
+    async def hand_over(self) -> bool:
+        """Publish all fragments that have arrived, and all credit. Return whether there was anything to publish."""
+        has_published = False
+        for _ in self.schedule.fragments:
+            if self.queue.waiting:
+                has_published |= await self.close_cohort()
+        async with self._lock:
+            return await self._list_guests() or has_published
+
+    async def _list_guests(self) -> bool:
+        """Publish the credit that no aggregate has carried, such as after an empty last cohort. Hold the lock."""
+        if self._publisher.has_credit and self._can_publish():
+            await self._follow()
+        if not self._publisher.has_credit or not self._can_publish():
+            return False
+        return await self._context.admission.change(self._publisher.publish_credit, self.guests)
+
+    def _end_round(self) -> None:
+        if self._screening is not None:
+            self._screening.end_round()
+        self.schedule.end_round()
+        self.queue.end_round(self._member_bytes)
+        self._member_bytes = 0
 
     async def _close(self, screening: RunScreening, cohort: Sequence[QueuedUpdate]) -> bool:
         context = self._context
@@ -221,11 +252,11 @@ class Aggregator:
             if closed.step_length < MIN_QUIET_STEP_LENGTH:
                 context.events.emit(_describe_short_step(closed.step_length))
             if closed.entries:
-                has_published = await context.admission.change(
-                    publish_aggregate, context, closed, replica.records, self._moderation
-                )
+                publish = self._publisher.publish_aggregate
+                index = cohort[0].update.fragment
+                has_published = await context.admission.change(publish, closed, index, replica.records, self.guests)
                 if not has_published:
-                    cause = find_reason_to_withhold(context, self._moderation)
+                    cause = self._publisher.find_reason_to_withhold()
                     self._report_withheld(cause or "this node's ledger did not accept it")
                     await context.offload(screening.clear_remainder)
 
@@ -284,9 +315,8 @@ def _screen(
         num_aggregators=max(1, len(records.roster.sealers)),
         now_s=now_s,
         progress=records.num_tokens / budget_tokens,
-        max_tokens=budget_tokens - records.num_tokens,
     )
-    # A node's heap never shrinks by itself (`keep_freed_memory`), so it would keep the size of its busiest round.
+    # A node's heap never shrinks by itself (`keep_freed_memory`), so it would keep the size of its busiest cohort.
     release_freed_memory()
     return closed
 

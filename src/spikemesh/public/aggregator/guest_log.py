@@ -37,7 +37,7 @@ class GuestLog:
     Attributes:
         screened: The keys whose updates were rejected for one of `FAULTS`, the most recent one last.
         recent: How often each outcome has occurred in the last `RECENT_ROUNDS`. None stands for a used update. This
-            counts updates, because tokens are only a claim.
+            counts fragments, because tokens are only a claim.
         is_recent_established: Whether `recent` covers only the keys that were established at some time in those rounds.
             It does if there are any, so that a flood of keys does not change it.
     """
@@ -77,9 +77,9 @@ class GuestLog:
         return self._outcomes.get(key, ())
 
     def add(self, update: Update, rejection: Rejection | None) -> None:
-        """Note that a downloaded update was used, or why it was not."""
+        """Note that a downloaded fragment was used, or why it was not."""
         earlier = self._outcomes.pop(update.signer, ())
-        self._outcomes[update.signer] = (*earlier, Outcome(update.seq, rejection))[-MAX_OUTCOMES:]
+        self._outcomes[update.signer] = (*earlier, Outcome(update.seq, rejection, update.fragment))[-MAX_OUTCOMES:]
         if len(self._outcomes) > MAX_LOGGED_KEYS:
             new_keys = (key for key in self._outcomes if not self._is_established(key))
             del self._outcomes[next(new_keys, next(iter(self._outcomes)))]

@@ -1,18 +1,23 @@
-"""Sign a closed cohort's aggregate and add it to the ledger, from which it spreads like any member's update."""
+"""Sign a closed cohort's aggregate and add it to the ledger, from which it spreads like any member's update.
+
+The aggregate that ends a round also lists the guests of that round. If there is none, an empty one does.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from typing import NamedTuple
 
 from blake3 import blake3
 
+from spikemesh.public.screening.credit import RoundCredit
 from spikemesh.public.screening.screening import ClosedCohort
-from spikemesh.swarm.codec import sign_record
+from spikemesh.swarm.codec import DENSE, QuantizedDelta, encode_delta, sign_record
 from spikemesh.swarm.codec.records import MAX_ROUNDS
-from spikemesh.swarm.crdt import WEIGHT_ONE, RecordSet, ResetRef, Update, derive_aggregate_key
+from spikemesh.swarm.crdt import WEIGHT_ONE, AggregateEntry, RecordSet, ResetRef, Update, derive_aggregate_key
 from spikemesh.swarm.sync.backend import NodeContext
+from spikemesh.utils.files.scratch import Blob
 
 
 class Moderation(NamedTuple):
@@ -36,53 +41,116 @@ class Moderation(NamedTuple):
         return cls(frozenset(records.roster.banned), manifest.reset, manifest.rollback_id, num_discarded)
 
 
-def publish_aggregate(
-    context: NodeContext, closed: ClosedCohort, screened_on: RecordSet, moderation: Moderation
-) -> bool:
-    """Sign and store an aggregate, unless the run has ruled it out. The caller holds the ledger's lock.
+class Publisher:
+    """Publishes one aggregator's aggregates, and keeps the credit that it has not listed yet.
 
-    Args:
-        screened_on: The records of the weights on which the cohort was screened.
-        moderation: The moderation that the remainder was last checked against.
+    Call the methods that publish with the ledger's lock (`Admission.change`).
 
-    Returns:
-        Whether the aggregate counts.
+    Attributes:
+        moderation: What the remainder and the credit were last checked against.
     """
-    ledger = context.ledger
-    records = ledger.records
-    if find_reason_to_withhold(context, moderation) is not None:
-        return False
-    aggregate_key = derive_aggregate_key(context.identity.id)
-    seq = records.find_max_seq(aggregate_key) + 1
-    loss_change = closed.loss_change
-    update = Update(
-        run_id=ledger.run_id,
-        signer=context.identity.id,
-        aggregate=closed.entries,
-        rollback_id=moderation.rollback_id,
-        weight=WEIGHT_ONE,
-        delta_hash=blake3(closed.delta).digest(),
-        delta_bytes=len(closed.delta),
-        seq=seq,
-        round=min(seq, MAX_ROUNDS),
-        clock=records.next_clock,
-        version_vector=screened_on.make_version_vector(aggregate_key),
-        num_tokens=sum(entry.num_tokens for entry in closed.entries),
-        time_s=int(context.clock.time_s()),
-        loss_change=loss_change if loss_change is not None and math.isfinite(loss_change) else None,
-    )
-    record = sign_record(update, context.identity.private_key)
-    return bool(ledger.insert([record], {update.delta_hash: closed.delta}))
 
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._key = derive_aggregate_key(context.identity.id)
+        self._credit = RoundCredit(context.ledger.genesis.num_fragments)
+        self._last: Update | None = None  # The newest aggregate of this process.
+        self.moderation = Moderation.read(context.ledger.records, context.identity.id)
 
-def find_reason_to_withhold(context: NodeContext, before: Moderation) -> str | None:
-    """Return what has ruled out an aggregate since its cohort began to close, if anything."""
-    records = context.ledger.records
-    moderation = Moderation.read(records, context.identity.id)
-    if moderation.num_discarded > before.num_discarded:
-        return "this aggregator's earlier work was discarded after a partition"
-    if moderation != before:
-        return "a ban, rollback or other moderation arrived while it was being computed"
-    if records.is_budget_spent:
-        return "the run's budget is spent"
-    return None
+    @property
+    def has_credit(self) -> bool:
+        return bool(self._credit)
+
+    def follow_moderation(self) -> Moderation:
+        """Read the run's moderation, and forget the credit for aggregates that no longer count. Return the old one."""
+        records = self._context.ledger.records
+        old = self.moderation
+        self.moderation = Moderation.read(records, self._context.identity.id)
+        latest = records.get_latest(self._key)
+        is_removed = self._last is not None and (latest is None or latest.seq < self._last.seq)
+        if is_removed or self.moderation.num_discarded > old.num_discarded:
+            self._credit.clear()
+        return old
+
+    def find_reason_to_withhold(self) -> str | None:
+        """Return what has ruled out an aggregate since its cohort began to close, if anything."""
+        records = self._context.ledger.records
+        moderation = Moderation.read(records, self._context.identity.id)
+        if moderation.num_discarded > self.moderation.num_discarded:
+            return "this aggregator's earlier work was discarded after a partition"
+        if moderation != self.moderation:
+            return "a ban, rollback or other moderation arrived while it was being computed"
+        if records.is_budget_spent:
+            return "the run's budget is spent"
+        return None
+
+    def publish_aggregate(
+        self, closed: ClosedCohort, fragment: int, screened_on: RecordSet, standings: Mapping[bytes, AggregateEntry]
+    ) -> bool:
+        """Sign and store an aggregate, unless the run has ruled it out. Return whether it counts.
+
+        Args:
+            screened_on: The records of the weights on which the cohort was screened.
+            standings: The reputation and the status of each guest.
+        """
+        if self.find_reason_to_withhold() is not None:
+            return False
+        credit = self._credit.copy()
+        credit.add(closed.entries)
+        is_last = fragment == self._context.ledger.genesis.num_fragments - 1
+        entries = credit.take_list(standings) if is_last else ()
+        if not self._publish(closed.delta, entries, fragment, screened_on, closed.loss_change):
+            return False
+        self._credit = credit
+        return True
+
+    def publish_credit(self, standings: Mapping[bytes, AggregateEntry]) -> bool:
+        """List the guests of the aggregates since the last list, without changing the model. Return whether it counts.
+
+        Their work is in the model already, so they get their credit even if the budget is spent.
+        """
+        ledger = self._context.ledger
+        if self._last is None or Moderation.read(ledger.records, self._context.identity.id) != self.moderation:
+            return False
+        credit = self._credit.copy()
+        delta = encode_delta(QuantizedDelta.empty(ledger.num_coordinates, DENSE))
+        if not self._publish(delta, credit.take_list(standings), self._last.fragment, ledger.records):
+            return False
+        self._credit = credit
+        return True
+
+    def _publish(
+        self,
+        delta: Blob,
+        entries: tuple[AggregateEntry, ...],
+        fragment: int,
+        screened_on: RecordSet,
+        loss_change: float | None = None,
+    ) -> bool:
+        context = self._context
+        ledger = context.ledger
+        records = ledger.records
+        latest = records.get_latest(self._key)
+        round_number = 1 if latest is None else latest.round + latest.ends_round
+        update = Update(
+            run_id=ledger.run_id,
+            signer=context.identity.id,
+            aggregate=entries,
+            rollback_id=self.moderation.rollback_id,
+            weight=WEIGHT_ONE,
+            delta_hash=blake3(delta).digest(),
+            delta_bytes=len(delta),
+            seq=records.find_max_seq(self._key) + 1,
+            round=min(round_number, MAX_ROUNDS),
+            clock=records.next_clock,
+            version_vector=screened_on.make_version_vector(self._key),
+            num_tokens=sum(entry.num_tokens for entry in entries),
+            time_s=int(context.clock.time_s()),
+            loss_change=loss_change if loss_change is not None and math.isfinite(loss_change) else None,
+            fragment=fragment,
+        )
+        record = sign_record(update, context.identity.private_key)
+        if not ledger.insert([record], {update.delta_hash: delta}):
+            return False
+        self._last = update
+        return True

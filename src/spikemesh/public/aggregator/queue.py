@@ -1,4 +1,7 @@
-"""Collect the next cohort: give out slots, and check, download and store each update.
+"""Collect the next cohorts: give out slots, and check, download and store each fragment of the guests' updates.
+
+A fragment usually arrives just before its cohort closes, and is kept in memory. One that comes much earlier, or that
+has missed its cohort and waits for the next round, is kept in a temporary file.
 
 Every guest is hostile until its updates have shown otherwise, so the keys, the downloads and the disk space of a cohort
 are all bounded. docs/design/limits.md lists the bounds.
@@ -51,10 +54,10 @@ MAX_NEW_DOWNLOADS = 4
 """The concurrent downloads from established and from new keys, not counting the slow ones."""
 
 SLOW_PART_SHARE = 1 / 16
-"""A download is slow once a request has been open for this share of a round, or for `SLOW_PART_S` if that is less."""
+"""A download is slow once a request has been open for this share of an interval, or for `SLOW_PART_S`."""
 
 MAX_LATE_NEW_KEYS = 32
-"""The most new keys whose downloads continue into the next cohort. Slow keys could otherwise keep all its slots."""
+"""The most new keys whose downloads continue into the next round. Slow keys could otherwise keep all its slots."""
 
 MAX_ESTABLISHED_ATTEMPTS = 3
 """The most downloads from an established key per cohort, of which one can succeed. A new key has one attempt."""
@@ -64,14 +67,14 @@ MEMBER_TRAFFIC_RATE = 1 / 4
 
 
 class QueuedUpdate(NamedTuple):
-    """A guest's update, and its validated delta, which is mapped from a temporary file."""
+    """A fragment of a guest's update, and its validated delta."""
 
     update: Update
     delta: SignDelta
 
 
 class GuestQueue:
-    """The updates that an aggregator has taken and not judged yet, at most one per key. Use it only in the event loop.
+    """The fragments that an aggregator has taken and not judged yet. Use it only in the event loop.
 
     The deltas stay out of the node's store, so peers cannot fetch them and they do not count against its disk budget.
 
@@ -80,8 +83,8 @@ class GuestQueue:
         secret: 32 bytes that guests cannot guess.
 
     Attributes:
-        downloading: The update that is being downloaded from each key. On arrival, it joins the open cohort.
-        waiting: The downloaded update of each key, oldest first. It stays here while its cohort is closing.
+        downloading: The fragment that is being downloaded from each key. On arrival, it joins its next cohort.
+        cohorts: For each fragment, the downloaded ones by key, oldest first. They stay while their cohort closes.
     """
 
     def __init__(
@@ -96,16 +99,15 @@ class GuestQueue:
         self._peers = node.peers
         self._schedule = schedule
         self._get_guests = get_guests
-        self._max_delta_bytes = Selection().count_bytes(node.ledger.num_coordinates)
         self._member_bytes = 0.0
         self.slots = Slots(link, self._read_traffic(), secret, self.is_established)
-        self._num_attempts = Counter[bytes]()
+        self._num_attempts = [Counter[bytes]() for _ in schedule.fragments]
         self._requests: asyncio.Queue[tuple[Update, Source]] = asyncio.Queue()
         self._tasks: dict[bytes, asyncio.Task[None]] = {}  # The downloads by key, oldest first.
-        self._spool: _Spool | None = None
-        self._closing = set[bytes]()  # The keys of the cohort that is closing.
+        self._spools: dict[int, _Spool] = {}
+        self._closing = set[tuple[bytes, int]]()  # The keys and the fragment of the cohort that is closing.
         self.downloading: dict[bytes, Update] = {}
-        self.waiting: dict[bytes, QueuedUpdate] = {}
+        self.cohorts: list[dict[bytes, QueuedUpdate]] = [{} for _ in schedule.fragments]
         self.log = GuestLog(self.is_established)
 
     def is_established(self, key: bytes) -> bool:
@@ -122,11 +124,26 @@ class GuestQueue:
         )
 
     @property
-    def num_updates(self) -> int:
-        return len(self.downloading) + len(self.waiting)
+    def waiting(self) -> list[Update]:
+        """All fragments that have been downloaded."""
+        return [queued.update for cohort in self.cohorts for queued in cohort.values()]
 
-    def _get_update(self, key: bytes) -> Update | None:
-        return self.waiting[key].update if key in self.waiting else self.downloading.get(key)
+    @property
+    def num_updates(self) -> int:
+        return len(self.downloading) + sum(map(len, self.cohorts))
+
+    def _get_held(self, key: bytes) -> dict[int, Update]:
+        """Return the fragments of `key` that are downloading or waiting, by index."""
+        held = {index: cohort[key].update for index, cohort in enumerate(self.cohorts) if key in cohort}
+        if update := self.downloading.get(key):
+            held[update.fragment] = update
+        return held
+
+    def _is_closing(self, key: bytes, index: int) -> bool:
+        return (key, index) in self._closing
+
+    def _count_max_bytes(self, index: int) -> int:
+        return Selection().count_bytes(self._schedule.fragments[index].num_coordinates)
 
     # --- Answering guests
 
@@ -144,6 +161,7 @@ class GuestQueue:
             if record.body.signer != key:
                 raise InvalidData("only the signer of an update may submit it")
             receipt = self._submit(record.body)
+            receipt = replace(receipt, awaited_seq=receipt.aggregate_seq + self._count_aggregates_until(record.body))
         if receipt.state == "full":
             others = self._peers.list_own_addresses(ledger.records.sealers_in_turn[:MAX_OTHER_AGGREGATORS])
             receipt = replace(receipt, other_aggregators=tuple(map(to_peer_info, others)))
@@ -153,31 +171,32 @@ class GuestQueue:
     def _check_in(self, key: bytes) -> Receipt:
         """Renew the slot of `key`, or give it one if one is free."""
         has_slot = key not in self._context.ledger.roster.banned and self.slots.take(key)
-        if self._get_update(key) is not None:
-            return self._make_receipt(key, self._get_progress(key))
+        if self._get_held(key):
+            return self._make_receipt(key, "downloading" if key in self.downloading else "queued")
         return self._make_receipt(key, "ready" if has_slot else "full")
 
     def _submit(self, update: Update) -> Receipt:
-        """Start to download an update whose signature is valid, if it may count and its guest has a slot."""
+        """Start to download a fragment whose signature is valid, if it may count and its guest has a slot."""
         key = update.signer
-        held = self._get_update(key)
+        index = update.fragment
+        held = self._get_held(key).get(index)
         if held is not None and held.seq == update.seq:
-            return self._make_receipt(key, self._get_progress(key))
-        if any(outcome.seq == update.seq for outcome in self.log.get_outcomes(key)):
+            return self._make_receipt(key, "queued" if key in self.cohorts[index] else "downloading")
+        if any(outcome.seq == update.seq and outcome.fragment == index for outcome in self.log.get_outcomes(key)):
             return self._make_receipt(key, "judged")
 
         rejection = self._check(update)
         if rejection is not None:
             # This outcome is not stored, because such submissions cost nothing and would displace the others.
             self.log.count_rejection(update, rejection)
-            return self._make_receipt(key, "judged", Outcome(update.seq, rejection))
+            return self._make_receipt(key, "judged", Outcome(update.seq, rejection, index))
 
         max_attempts = MAX_ESTABLISHED_ATTEMPTS if self.is_established(key) else 1
-        if held is not None or self._num_attempts[key] >= max_attempts:
+        if held is not None or key in self.downloading or self._num_attempts[index][key] >= max_attempts:
             return self._make_receipt(key, "later")
-        if not self.slots.take(key) or self.num_updates - len(self._closing) >= MAX_AGGREGATE_ENTRIES:
+        if not self.slots.take(key) or self._count_next_cohort(index) >= MAX_AGGREGATE_ENTRIES:
             return self._make_receipt(key, "full")
-        self._num_attempts[key] += 1
+        self._num_attempts[index][key] += 1
         self.downloading[key] = update
         # A flood may have pushed the guest out of the table of peers, but its connection is still open.
         peer = self._peers.get(key)
@@ -185,15 +204,22 @@ class GuestQueue:
         self._requests.put_nowait((update, source))
         return self._make_receipt(key, "downloading")
 
-    def _get_progress(self, key: bytes) -> SubmissionState:
-        return "queued" if key in self.waiting else "downloading"
+    def _count_next_cohort(self, index: int) -> int:
+        num_waiting = sum(not self._is_closing(key, index) for key in self.cohorts[index])
+        return num_waiting + sum(update.fragment == index for update in self.downloading.values())
+
+    def _count_aggregates_until(self, update: Update) -> int:
+        """Return how many more aggregates there can be, up to that of the cohort which has this fragment."""
+        if update.fragment not in self._get_held(update.signer):
+            return 0
+        if self._is_closing(update.signer, update.fragment):
+            return 1
+        num_closing = 1 if self._closing else 0
+        return num_closing + self._schedule.count_cohorts_before(update.fragment) + 1
 
     def _make_receipt(self, key: bytes, state: SubmissionState, *new_outcomes: Outcome) -> Receipt:
-        appointment = self._schedule.make_appointment(
-            key,
-            is_established=self.is_established(key),
-            is_in_open_cohort=self._get_update(key) is not None and key not in self._closing,
-        )
+        delivered = [index for index in self._get_held(key) if not self._is_closing(key, index)]
+        appointment = self._schedule.make_appointment(key, is_established=self.is_established(key), delivered=delivered)
         outcomes = (*self.log.get_outcomes(key), *new_outcomes)[-MAX_OUTCOMES:]
         return Receipt(
             state=state,
@@ -212,12 +238,14 @@ class GuestQueue:
             return rejection
         # A member publishes its updates itself, so this one would count twice.
         is_member = records.roster.is_member(key, update.proof) or records.is_member(key)
-        if is_member or update.aggregate is not None or update.delta_bytes > self._max_delta_bytes:
+        if is_member or update.aggregate is not None or update.fragment >= len(self.cohorts):
             return Rejection.INVALID
-        earlier = [outcome.seq for outcome in self.log.get_outcomes(key)]
-        if (held := self._get_update(key)) is not None:
-            earlier.append(held.seq)
-        return Rejection.COPY if update.seq <= max(earlier, default=0) else None
+        if update.delta_bytes > self._count_max_bytes(update.fragment):
+            return Rejection.INVALID
+        # A guest sends its fragments in order.
+        earlier = [(outcome.seq, outcome.fragment) for outcome in self.log.get_outcomes(key)]
+        earlier += [(held.seq, held.fragment) for held in self._get_held(key).values()]
+        return Rejection.COPY if (update.seq, update.fragment) <= max(earlier, default=(0, 0)) else None
 
     # --- Downloading
 
@@ -256,11 +284,11 @@ class GuestQueue:
                 self._tasks[update.signer] = task
 
     async def _wait_while_fast(self, key: bytes, download: asyncio.Task[None]) -> None:
-        """Wait until the download from `key` has ended, is slow, or has lasted as long as an update should take."""
-        round_s = self._schedule.round_s
-        slow_s = min(SLOW_PART_S, SLOW_PART_SHARE * round_s)
+        """Wait until the download from `key` has ended, is slow, or has lasted as long as a fragment should take."""
+        interval_s = self._schedule.interval_s
+        slow_s = min(SLOW_PART_S, SLOW_PART_SHARE * interval_s)
         transfers = self._context.downloader.downlink.transfers
-        async with give_up_after(TRANSFER_SHARE * round_s):
+        async with give_up_after(TRANSFER_SHARE * interval_s):
             while not download.done() and transfers.measure_wait_s(key) < slow_s:
                 await asyncio.wait([download], timeout=slow_s / 4)
 
@@ -271,50 +299,66 @@ class GuestQueue:
             blob = await context.downloader.download(update.delta_hash, update.delta_bytes, [source], ask_others=False)
         self._schedule.record_transfer(update.signer, update.delta_bytes, context.clock.monotonic_s() - start_s)
 
-        if self._spool is None or self._spool.is_full:
-            self._spool = _Spool(self._max_delta_bytes, context)
-        stored = await self._spool.append(blob)
+        index = update.fragment
+        stored = bytes(blob) if index == self._schedule.open_index else await self._spool(index, blob)
         try:
-            delta = read_signs(stored, num_coordinates=context.ledger.num_coordinates)
+            delta = read_signs(stored, num_coordinates=self._schedule.fragments[index].num_coordinates)
         except InvalidData:
             self.log.add(update, Rejection.INVALID)
         else:
-            self.waiting[update.signer] = QueuedUpdate(update, delta)
+            self.cohorts[index][update.signer] = QueuedUpdate(update, delta)
+
+    async def _spool(self, index: int, blob: Blob) -> Blob:
+        if index not in self._spools or self._spools[index].is_full:
+            self._spools[index] = _Spool(self._count_max_bytes(index), self._context)
+        return await self._spools[index].append(blob)
 
     # --- Closing a cohort
 
     def start_closing(self) -> list[QueuedUpdate]:
-        """Return the downloaded updates as a cohort. Call `judge` for each of them, and then `end_closing`."""
-        self._schedule.start_round()
-        self._closing = set(self.waiting)
-        self._spool = None  # The file is deleted together with the last update in it.
-        return list(self.waiting.values())
+        """Return the open cohort. Call `judge` for each of its fragments, and then `end_closing`."""
+        index = self._schedule.open_index
+        self._schedule.start_closing()
+        self._closing = {(key, index) for key in self.cohorts[index]}
+        self._spools.pop(index, None)  # The file is deleted together with the last delta in it.
+        return list(self.cohorts[index].values())
 
     def judge(self, update: Update, rejection: Rejection | None) -> None:
-        """Remove an update from the queue, and note that it was used or why it was not."""
-        del self.waiting[update.signer]
-        self._closing.discard(update.signer)
+        """Remove a fragment from the queue, and note that it was used or why it was not."""
+        del self.cohorts[update.fragment][update.signer]
+        self._closing.discard((update.signer, update.fragment))
         self.log.add(update, rejection)
         if rejection in FAULTS:
             self.slots.record_rejection(update.signer)
         else:
-            self.slots.record_work(update.signer)
+            self.slots.record_work(update.signer, len(self.cohorts))
 
-    def end_closing(self, member_bytes: int) -> None:
-        """Give out the free slots. `member_bytes` is the size of the members' updates since the last call."""
+    def end_closing(self, index: int) -> None:
+        """Let each key try again to deliver the fragment `index`, whose cohort has closed."""
         self._closing = set()
-        late_keys = [key for key in self._tasks if not self.is_established(key) and key not in self.waiting]
+        self._num_attempts[index] = Counter(key for key in self._get_delivering() if index in self._get_held(key))
+
+    def end_round(self, member_bytes: int) -> None:
+        """Give out the free slots. `member_bytes` is the size of the members' updates since the last call."""
+        late_keys = [key for key in self._tasks if not self.is_established(key) and not self._has_arrived(key)]
         canceled_keys = late_keys[MAX_LATE_NEW_KEYS:]
         for key in canceled_keys:
             self._tasks[key].cancel()
-        delivering = {*self.downloading, *self.waiting}.difference(canceled_keys)
-        self._num_attempts = Counter(delivering)
+            del self._num_attempts[self.downloading[key].fragment][key]
         self._member_bytes += MEMBER_TRAFFIC_RATE * (member_bytes - self._member_bytes)
-        self.slots.end_cohort(self._read_traffic(), delivering)
+        self.slots.end_round(self._read_traffic(), self._get_delivering().difference(canceled_keys))
+        self.log.end_round()
+
+    def _get_delivering(self) -> set[bytes]:
+        return set(self.downloading).union(*self.cohorts)
+
+    def _has_arrived(self, key: bytes) -> bool:
+        """Return whether the download from `key` is complete, and only its task has yet to end."""
+        return key in self.cohorts[self.downloading[key].fragment]
 
 
 class _Spool:
-    """A temporary file with room for a cohort of deltas. Only the ranges that were written take disk space."""
+    """A temporary file with room for the deltas of one cohort. Only the ranges that were written take disk space."""
 
     def __init__(self, max_delta_bytes: int, context: NodeContext) -> None:
         self._max_delta_bytes = max_delta_bytes

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 
 import numpy as np
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
+from spikemesh.public.fragments import Fragment
 from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.public.screening.screening import Screening
 from spikemesh.swarm.crdt import Record, RecordSet, Update
@@ -26,11 +28,13 @@ class RunScreening(Screening):
         conditions: What `read_conditions` returned when this screening began.
     """
 
-    def __init__(self, context: NodeContext, model: ScreeningModel, secret: bytes) -> None:
+    def __init__(
+        self, context: NodeContext, model: ScreeningModel, fragments: Sequence[Fragment], secret: bytes
+    ) -> None:
         ledger = context.ledger
         super().__init__(
             model,
-            tensors=ledger.genesis.tensors,
+            fragments=fragments,
             fixed_point_exponent=ledger.genesis.fixed_point_exponent,
             rng=np.random.default_rng(int.from_bytes(secret)),
             scratch_folder=ledger.store.folder,

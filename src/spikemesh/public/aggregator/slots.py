@@ -1,7 +1,7 @@
 """Decide which guests an aggregator takes, so that neither a crowd nor a flood of keys displaces those who work.
 
 A guest keeps its slot from round to round, while it checks in and its updates are used. Slots that become free are
-drawn by lot among the guests that wait. Time is counted in closed cohorts, so no slot expires while the aggregator
+drawn by lot among the guests that wait. Time is counted in rounds, so no slot expires while the aggregator
 sleeps. See docs/design/one-pc.md.
 """
 
@@ -31,9 +31,10 @@ MAX_APPLICANTS = 4096
 @dataclass
 class _Slot:
     num_silent: int = 0
-    """The number of cohorts that have closed since the guest last asked."""
+    """The number of rounds that have ended since the guest last asked."""
     num_idle: int = 0
     """The same since it got the slot, or last delivered a good update."""
+    num_good_fragments: int = 0
     has_worked: bool = False
 
 
@@ -54,7 +55,7 @@ class Slots:
         self._secret = secret
         self._is_established = is_established
         self._slots: dict[bytes, _Slot] = {}  # The oldest comes first.
-        self._applicants = set[bytes]()  # The keys that have asked in vain during this cohort.
+        self._applicants = set[bytes]()  # The keys that have asked in vain during this round.
         self._num_losers = 0  # How many applicants the last lot has left without a slot.
         self._returned = set[bytes]()  # Established keys that have taken a slot, and have not worked since.
         self.capacity = traffic.count_slots(link)
@@ -80,19 +81,22 @@ class Slots:
             self._applicants = set(self._draw(MAX_APPLICANTS // 2))
         return False
 
-    def record_work(self, key: bytes) -> None:
-        """Extend the slot of a guest that has delivered a good update."""
-        self._returned.discard(key)
-        if key in self._slots:
-            self._slots[key].num_idle = 0
-            self._slots[key].has_worked = True
+    def record_work(self, key: bytes, num_fragments: int = 1) -> None:
+        """Note a good fragment. Once a guest has delivered `num_fragments`, which make an update, extend its slot."""
+        slot = self._slots.get(key, _Slot())
+        slot.num_good_fragments += 1
+        if slot.num_good_fragments >= num_fragments:
+            self._returned.discard(key)
+            slot.num_good_fragments = 0
+            slot.num_idle = 0
+            slot.has_worked = True
 
     def record_rejection(self, key: bytes) -> None:
         """Treat a guest as if it had never worked. Noise that passes once by luck would otherwise keep its slot."""
         if key in self._slots:
             self._slots[key].has_worked = False
 
-    def end_cohort(self, traffic: AggregatorTraffic, delivering: Set[bytes]) -> None:
+    def end_round(self, traffic: AggregatorTraffic, delivering: Set[bytes]) -> None:
         """Free the slots that have expired, except those of the `delivering` keys, and draw lots for them."""
         grace_rounds = max(GRACE_ROUNDS, MIN_GRACE_S / traffic.round_s)
         entry_s = ENTRY_BYTES_PER_PARAMETER * traffic.num_coordinates / FIRST_BYTES_PER_S
@@ -143,7 +147,7 @@ class Slots:
         return True
 
     def _draw(self, count: int) -> list[bytes]:
-        """Return the best applicants. A key's lot is fixed during a cohort, so asking more often does not help."""
+        """Return the best applicants. A key's lot is fixed during a round, so asking more often does not help."""
 
         def compute_order(key: bytes) -> tuple[bool, bytes]:
             return not self._has_precedence(key), blake3(key, key=self._secret).digest()

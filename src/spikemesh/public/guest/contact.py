@@ -54,6 +54,8 @@ class Contact:
             receipt = await self._ask_peer(aggregator, submission)
         else:
             receipt = await self._ask_first_contact(aggregator, submission)
+        if receipt is not None and len(receipt.due_s) != self._node.ledger.genesis.num_fragments:
+            return None
         if receipt is not None:
             # The first receipt may compare this process with its predecessor.
             self.has_seen_copy = receipt.follows_older_process and aggregator in self._answered

@@ -1,7 +1,7 @@
 """A guest, from its first application for a slot until its node stops.
 
-A guest takes several *turns* per round. In each, it offers the update in its outbox to an aggregator, or else only
-*checks in*. The `Receipt` says when the next update is due, how large it may be, and what has become of the earlier
+A guest takes several *turns* per round. In each, it offers the oldest fragment in its outbox to an aggregator, or else
+only *checks in*. The `Receipt` says when each fragment is due, how large it may be, and what has become of the earlier
 ones. The guest then chooses its next `State`, which the training loop reads through `GuestRounds`.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -18,8 +18,8 @@ from spikemesh.notices import Code, Notice
 from spikemesh.public.guest.choice import AggregatorChoice
 from spikemesh.public.guest.contact import Contact
 from spikemesh.public.guest.outbox import Outbox
-from spikemesh.public.guest.sent_updates import SentUpdates
-from spikemesh.public.guest.state import Applying, Delivering, Idle, Obstacle, Starting, State, Training, Waiting
+from spikemesh.public.guest.sent_updates import PendingFragments, SentUpdates
+from spikemesh.public.guest.state import Applying, Idle, Obstacle, Starting, State, Training, Waiting
 from spikemesh.public.limits import MIN_GRACE_S, find_rejection, get_round_s
 from spikemesh.public.protocol import Receipt, Rejection
 from spikemesh.swarm.clock import give_up_after
@@ -30,6 +30,7 @@ from spikemesh.swarm.node import Node
 from spikemesh.utils.files.scratch import Blob
 
 TURNS_PER_ROUND = 4
+TURNS_PER_FRAGMENT = 2
 MAX_POLL_S = 15.0
 """A guest asks this often, so it soon notices that its aggregator has gone, has restarted or has moved the due time."""
 
@@ -70,9 +71,10 @@ class Guest:
 
     Attributes:
         state: What the guest is doing.
-        max_bytes: The size that the next update may have.
-        outbox: The last update.
+        max_bytes: The size that all fragments of an update may have together.
+        outbox: The fragments that are not delivered yet.
         sent: What has become of the delivered updates.
+        pending: The fragments that have not come back in an aggregate.
     """
 
     def __init__(self, node: Node) -> None:
@@ -80,13 +82,14 @@ class Guest:
         self.state: State = Idle()
         self.max_bytes = PART_BYTES
         self.outbox = Outbox(node)
-        self.sent = SentUpdates(self._handle_outcome)
+        self.sent = SentUpdates(self._handle_outcome, self.num_fragments)
+        self.pending = PendingFragments(self.num_fragments)
 
         self._need = _Need.NOTHING
         self._has_news = asyncio.Event()
         self._contact = Contact(node)
         self._choice = AggregatorChoice(node.id)
-        self._last_aggregator: bytes | None = None  # It has the newest update, and has not judged it yet.
+        self._last_aggregator: bytes | None = None  # It has the newest fragment, and has not judged it yet.
         self._num_tries_left: float = MAX_UNANSWERED
 
         # The times after which there is an obstacle, or after which it is gone.
@@ -99,6 +102,10 @@ class Guest:
     @property
     def round_s(self) -> float:
         return get_round_s(self.node.ledger.records)
+
+    @property
+    def num_fragments(self) -> int:
+        return self.node.ledger.genesis.num_fragments
 
     # --- What the node and its training loop call
 
@@ -141,19 +148,21 @@ class Guest:
             self._has_news.set()
 
     async def deliver(self, record: Record, delta: Blob) -> None:
-        """Store an update durably, and return without waiting for an aggregator. The outbox must be empty."""
+        """Store a fragment durably, and return without waiting for an aggregator. It must not be in the outbox yet."""
+        if not self.outbox.unsent:
+            self._last_aggregator = None
+            self._delivery_start_s = self.node.clock.boottime_s()
+        self.pending.add(record.body)
         await self.outbox.put(record, delta)
-        self._last_aggregator = None
-        self._delivery_start_s = self.node.clock.boottime_s()
-        if not isinstance(self.state, Waiting):
-            self._enter(Delivering())
+        if isinstance(self.state, Training):
+            self._enter(self._make_training(self.state.due_s))
         self._has_news.set()
 
     async def flush(self, timeout_s: float) -> None:
-        """After `run` was canceled, deliver the unsent update. Give up at once if no aggregator takes it."""
+        """After `run` was canceled, deliver the unsent fragments. Give up at once if no aggregator takes them."""
         self._need = _Need.NOTHING
         async with give_up_after(timeout_s):
-            while self.outbox.unsent is not None:
+            while self.outbox.unsent:
                 await self._take_turn()
                 if self._last_aggregator is None:
                     return
@@ -173,27 +182,35 @@ class Guest:
 
     def _choose_state(self, answer: _Answer | None) -> State:
         """Return the state after a turn in which the guest got this answer, or none."""
-        has_update = self.outbox.unsent is not None
-        if not has_update and not self._needs_slot():
+        if not self.outbox.unsent and not self._needs_slot():
             return Idle()
         if answer is None:
             if self._has_patience_ended():
                 return Waiting(Obstacle.UNREACHABLE)
             if isinstance(self.state, Waiting) and self.state.obstacle is not Obstacle.UNUSED:
                 return self.state  # Only an answer can show that such an obstacle is gone.
-            return Delivering() if has_update else Applying()
+            return Applying()
         if answer.receipt.state == "full":
             return Waiting(Obstacle.FULL)
         if self._need is _Need.STARTING:
             return Starting()
-        if self._count_lacking(answer) * self.round_s > self._transfer_patience_s:
+        if self._count_lacking_rounds(answer) * self.round_s > self._transfer_patience_s:
             return Waiting(Obstacle.BEHIND)
-        if has_update:
-            return Waiting(Obstacle.UNDELIVERED) if self._is_delivery_late() else Delivering()
+        if self._is_delivery_late():
+            return Waiting(Obstacle.UNDELIVERED)
+
         now_s = self.node.clock.boottime_s()
-        if isinstance(self.state, Training) and self.state.due_s <= now_s:
-            return self.state  # A round that is overdue, such as after a long step, must not be put off again.
-        return Training(due_s=now_s + answer.receipt.due_s)
+        due_s = [now_s + remaining_s for remaining_s in answer.receipt.due_s]
+        if isinstance(self.state, Training):
+            # A fragment that is overdue, such as after a long step, must not be put off again.
+            for index, old_s in enumerate(self.state.due_s):
+                if old_s <= now_s:
+                    due_s[index] = old_s
+        return self._make_training(due_s)
+
+    def _make_training(self, due_s: Sequence[float]) -> Training:
+        unsent = {record.body.fragment for record in self.outbox.unsent}
+        return Training(tuple(math.inf if index in unsent else time_s for index, time_s in enumerate(due_s)))
 
     @property
     def _transfer_patience_s(self) -> float:
@@ -201,12 +218,12 @@ class Guest:
 
     def _is_delivery_late(self) -> bool:
         waited_s = self.node.clock.boottime_s() - self._delivery_start_s
-        return self.outbox.unsent is not None and waited_s > self._transfer_patience_s
+        return bool(self.outbox.unsent) and waited_s > self._transfer_patience_s
 
-    def _count_lacking(self, answer: _Answer) -> int:
-        """Return how many aggregates the answering aggregator has published that this node does not have."""
+    def _count_lacking_rounds(self, answer: _Answer) -> float:
+        """Return how many rounds of aggregates the answering aggregator has published that this node lacks."""
         own_seq = self.node.ledger.records.find_max_seq(derive_aggregate_key(answer.aggregator))
-        return answer.receipt.aggregate_seq - own_seq
+        return (answer.receipt.aggregate_seq - own_seq) / self.num_fragments
 
     # --- Turns
 
@@ -231,7 +248,8 @@ class Guest:
         """The time between two turns. A newcomer only needs to take part in every lot, and to keep its slot."""
         if self._need is _Need.STARTING:
             return min(self.round_s, MIN_GRACE_S) / 2
-        return min(self.round_s / TURNS_PER_ROUND, MAX_POLL_S)
+        num_turns = max(TURNS_PER_ROUND, TURNS_PER_FRAGMENT * self.num_fragments)
+        return min(self.round_s / num_turns, MAX_POLL_S)
 
     async def _take_turns(self) -> None:
         while True:
@@ -244,12 +262,13 @@ class Guest:
                     await self._has_news.wait()
 
     async def _take_turn(self) -> _Answer | None:
-        """Offer the unsent update or check in, if there is a reason to. Then move on to the next state."""
-        await self._drop_undeliverable()
+        """Offer an unsent fragment or check in, if there is a reason to. Then move on to the next state."""
+        while (record := self.outbox.next) is not None and not await self._is_deliverable(record):
+            await self._drop(record)
         if isinstance(self.state, Idle):
             self._enter(self._choose_state(None))
         answer = None
-        if self.outbox.unsent is not None or self._last_aggregator is not None or self._needs_slot():
+        if self.outbox.unsent or self._last_aggregator is not None or self._needs_slot():
             answer = await self._ask_aggregators()
         else:
             self._stop_unreachable_timer()
@@ -259,21 +278,29 @@ class Guest:
         self._enter(self._choose_state(answer))
         return answer
 
-    async def _drop_undeliverable(self) -> None:
-        """Empty the outbox if its update cannot count. The node may have a new key, or may have become a member."""
-        record = self.outbox.unsent
-        if record is None:
-            return
+    async def _is_deliverable(self, record: Record) -> bool:
+        """Return whether a fragment can count. The node may have a new key, or may have become a member."""
         node = self.node
         records = node.ledger.records
         is_current = record.body.rollback_id == records.manifest.body.rollback_id and not records.is_budget_spent
-        if is_current and record.body.signer == node.id and node.role == "guest":
-            # Damage is one reason why a delivery is late. Verifying the delta before that would be wasted work.
-            if await self.outbox.has_delta(record, verify=self._is_delivery_late()):
-                return
-            node.events.emit(describe_damaged_file("the delta in the outbox", "This update is dropped"))
-        self.sent.count_unused(find_rejection(record.body, records) or Rejection.LOST)
-        await self.outbox.clear()
+        if not (is_current and record.body.signer == node.id and node.role == "guest"):
+            return False
+        # Damage is one reason why a delivery is late. Verifying the delta before that would be wasted work.
+        if await self.outbox.has_delta(record, verify=self._is_delivery_late()):
+            return True
+        node.events.emit(describe_damaged_file("the delta in the outbox", "This update is dropped"))
+        return False
+
+    async def _drop(self, record: Record) -> None:
+        if record.body.fragment == 0:  # An update counts once, and not at all if its first part has been delivered.
+            self.sent.count_unused(find_rejection(record.body, self.node.ledger.records) or Rejection.LOST)
+        await self._remove_next()
+
+    async def _remove_next(self) -> None:
+        await self.outbox.remove_next()
+        self._delivery_start_s = self.node.clock.boottime_s()
+        if self.outbox.unsent:
+            self._has_news.set()
 
     async def _ask_aggregators(self) -> _Answer | None:
         """Ask one aggregator after the other, until one is not full. Return the last answer, if there is any."""
@@ -287,7 +314,7 @@ class Guest:
         aggregators = self._choice.rank(self._contact.list_aggregators())
         aggregators.sort(key=lambda aggregator: aggregator != self._last_aggregator)
         self._last_aggregator = None
-        record = self.outbox.unsent
+        record = self.outbox.next
         answer = None
         for aggregator in aggregators:
             receipt = await self._contact.ask(aggregator, record)
@@ -319,14 +346,16 @@ class Guest:
             self._last_aggregator = aggregator
         if receipt.state == "later" and self._is_delivery_late():
             self._choice.leave(aggregator)
+        if offered is not None and receipt.state in ("downloading", "queued", "judged"):
+            self.pending.expect(offered.body, aggregator, receipt.awaited_seq)
         if offered is not None and receipt.state in ("queued", "judged"):
-            # The update's cohort closes before the next update is due.
-            deadline_s = self.node.clock.boottime_s() + receipt.due_s + self._transfer_patience_s
+            # The aggregator lists its guests before this fragment is due again.
+            deadline_s = self.node.clock.boottime_s() + max(receipt.due_s) + self._transfer_patience_s
             self.sent.add(offered.body.seq, aggregator, deadline_s)
-            await self.outbox.clear()
+            await self._remove_next()
         for outcome in receipt.outcomes:
             if outcome.rejection not in (None, Rejection.SCALED_DOWN):  # The aggregate says that too.
-                self.sent.reject(outcome.seq, outcome.rejection)
+                self.sent.reject(outcome.seq, outcome.rejection, outcome.fragment)
 
     # --- Unused updates
 
@@ -334,7 +363,7 @@ class Guest:
         records = self.node.ledger.records
         key = self.node.id
         max_seq = records.find_max_seq(key)
-        unsent = self.outbox.unsent
+        unsent = self.outbox.next
         if unsent is not None and unsent.body.seq <= max_seq:  # An aggregate has overtaken the receipt for its update.
             return
         entry = records.guests.get(key)

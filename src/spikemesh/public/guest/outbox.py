@@ -1,7 +1,7 @@
-"""The outbox of a guest, which keeps its last update until an aggregator has downloaded it, even across a restart.
+"""The outbox of a guest, which keeps each fragment until an aggregator has downloaded it, even across a restart.
 
-A guest's own updates never join the ledger, because only aggregates count. The record is a value in the node's store,
-and the delta lies in the store's `outbox`, from which the node serves it to aggregators.
+A guest's own updates never join the ledger, because only aggregates count. The records are a value in the node's
+store, and the deltas lie in the store's `outbox`, from which the node serves them to aggregators.
 """
 
 from __future__ import annotations
@@ -21,16 +21,20 @@ from spikemesh.utils.files.scratch import Blob
 
 OUTBOX_KEY = "outbox"
 
-_DECODER = msgspec.msgpack.Decoder(tuple[bytes, bool])
+_DECODER = msgspec.msgpack.Decoder(tuple[list[bytes], bool])
 
 
 class _Content(NamedTuple):
-    record: Record | None = None
-    is_unsent: bool = False
+    newest: Record | None = None
+    unsent: tuple[Record, ...] = ()
 
 
 class Outbox:
-    """A guest's last update. Any thread may read the properties."""
+    """The fragments that a guest has yet to deliver. Any thread may read the properties.
+
+    It usually holds at most one. A guest whose steps are long hands over several at once, but never two of one part of
+    the model.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -39,36 +43,40 @@ class Outbox:
         self._content = _Content()
         saved = self._store.get_value(OUTBOX_KEY)
         if saved:
-            wire, is_unsent = parse(_DECODER, saved, "outbox")
-            record = decode_stored_record(wire, run_id=node.ledger.run_id)
-            self._set_content(_Content(record, is_unsent))
+            wires, are_unsent = parse(_DECODER, saved, "outbox")
+            records = tuple(decode_stored_record(wire, run_id=node.ledger.run_id) for wire in wires)
+            self._set_content(_Content(records[-1], records if are_unsent else ()))
         self._delete_other_deltas()  # A crash may have left one.
 
     @property
     def newest(self) -> Record | None:
-        """The last update that the guest has signed, even if it was delivered.
+        """The last fragment that the guest has signed, even if it was delivered.
 
         It may never appear in an aggregate, so only this tells a restarted guest its last sequence number and round.
         """
-        return self._content.record
+        return self._content.newest
 
     @property
-    def unsent(self) -> Record | None:
-        """That update, if it still waits for an aggregator."""
-        record, is_unsent = self._content
-        return record if is_unsent else None
+    def unsent(self) -> tuple[Record, ...]:
+        """The fragments that still wait for an aggregator, oldest first."""
+        return self._content.unsent
+
+    @property
+    def next(self) -> Record | None:
+        """The fragment to deliver now."""
+        return next(iter(self.unsent), None)
 
     async def put(self, record: Record, delta: Blob) -> None:
-        """Store an update and its delta durably."""
+        """Store a fragment and its delta durably."""
         async with self._lock:
             await self._node.offload(self._store.outbox.put_verified, record.body.delta_hash, delta)
-            await self._node.offload(self._save, record, True)
+            await self._node.offload(self._save, _Content(record, (*self.unsent, record)))
 
-    async def clear(self) -> None:
-        """Delete the delta of the unsent update, because it was delivered or can no longer count."""
+    async def remove_next(self) -> None:
+        """Delete the oldest unsent fragment, because it was delivered or can no longer count."""
         async with self._lock:
-            if (record := self.unsent) is not None:
-                await self._node.offload(self._save, record, False)
+            if self.unsent:
+                await self._node.offload(self._save, _Content(self.newest, self.unsent[1:]))
 
     async def has_delta(self, record: Record, *, verify: bool) -> bool:
         """Return whether the delta of `record` is still there. With `verify`, also read it and check its hash."""
@@ -81,20 +89,21 @@ class Outbox:
             return False
         return True
 
-    def _save(self, record: Record, is_unsent: bool) -> None:
-        self._store.set_value(OUTBOX_KEY, encode((record.wire, is_unsent)))
-        self._set_content(_Content(record, is_unsent))
+    def _save(self, content: _Content) -> None:
+        assert content.newest is not None
+        wires = [record.wire for record in content.unsent or (content.newest,)]
+        self._store.set_value(OUTBOX_KEY, encode((wires, bool(content.unsent))))
+        self._set_content(content)
         self._delete_other_deltas()
 
     def _set_content(self, content: _Content) -> None:
         self._content = content
-        # A guest whose link is too slow for a whole update relays nothing while one waits.
-        whole_bytes = Selection().count_bytes(self._node.ledger.num_coordinates)
-        unsent = self.unsent
-        self._node.uploads.is_paused = unsent is not None and unsent.body.delta_bytes < whole_bytes
+        # A guest whose link is too slow for all signs relays nothing while some wait. It sends at most half of them.
+        genesis = self._node.ledger.genesis
+        mean_bytes = Selection().count_bytes(genesis.num_coordinates // genesis.num_fragments)
+        self._node.uploads.is_paused = any(record.body.delta_bytes < 2 / 3 * mean_bytes for record in content.unsent)
 
     def _delete_other_deltas(self) -> None:
-        unsent = self.unsent
-        for digest in list(self._store.outbox.hashes()):
-            if unsent is None or digest != unsent.body.delta_hash:
-                self._store.outbox.delete(digest)
+        kept = {record.body.delta_hash for record in self.unsent}
+        for digest in set(self._store.outbox.hashes()) - kept:
+            self._store.outbox.delete(digest)

@@ -1,11 +1,11 @@
-"""The states of a guest. It applies for a slot, waits, trains and delivers.
+"""The states of a guest. It applies for a slot, waits and trains.
 
-    Idle -> Applying -> Training <-> Delivering
+    Idle -> Applying -> Training
                |           ^
                v           |
             Starting ------+
 
-Only a newcomer passes through `Starting`. A guest without an update returns to `Applying` if no aggregator answers.
+Only a newcomer passes through `Starting`. A guest returns to `Applying` if no aggregator answers.
 It goes from any state to `Waiting` if there is an obstacle, and to `Idle` if it stops training.
 `Guest._choose_state` has the rules. Each state is immutable, so the training loop's thread can read it at any time.
 """
@@ -26,7 +26,7 @@ class Obstacle(StrEnum):
     BEHIND = "behind"
     """The guest lacks several aggregates. Pausing also slows a run down to what its aggregator can upload."""
     UNDELIVERED = "undelivered"
-    """No aggregator has finished downloading the last update."""
+    """No aggregator has finished downloading the oldest fragment in the outbox."""
     UNUSED = "unused"
     """No aggregator uses the guest's updates."""
 
@@ -38,7 +38,7 @@ class Idle:
 
 @dataclass(frozen=True)
 class Applying:
-    """The guest asks for a slot, and has no answer yet. It may train meanwhile, but its round cannot end."""
+    """The guest asks for a slot, and has no answer yet. It may train meanwhile, but sends nothing new."""
 
 
 @dataclass(frozen=True)
@@ -55,14 +55,13 @@ class Waiting:
 
 @dataclass(frozen=True)
 class Training:
-    """The guest has a slot. Its next update is due when `Clock.boottime_s` reaches `due_s`."""
+    """The guest has a slot.
 
-    due_s: float
+    Attributes:
+        due_s: For each fragment, the `Clock.boottime_s` at which it is due. That is infinite while it is in the outbox.
+    """
+
+    due_s: tuple[float, ...]
 
 
-@dataclass(frozen=True)
-class Delivering:
-    """The last update waits in the outbox. The guest trains on, but its round cannot end."""
-
-
-State = Idle | Applying | Starting | Waiting | Training | Delivering
+State = Idle | Applying | Starting | Waiting | Training

@@ -33,7 +33,7 @@ MIN_NEW_KEY_FACTOR = 1 / 3
 
 
 class Submitted(NamedTuple):
-    """A guest's update whose signature, sequence number and delta have been validated.
+    """One fragment of a guest's update, whose signature, sequence number and delta have been validated.
 
     Attributes:
         num_tokens: The tokens that the update claims, within the run's limit.
@@ -116,20 +116,14 @@ def limit_new_keys(
     return {key: shares[key].times(factor if key in new_keys else 1.0) for key in cohort.updates}
 
 
-def give_credit(
-    cohort: Cohort, shares: Mapping[bytes, Share], typical: TypicalUpdate, max_tokens: float
-) -> dict[bytes, AggregateEntry]:
-    """Return the entry of each update that the budget pays for, and reject the others."""
+def give_credit(cohort: Cohort, shares: Mapping[bytes, Share], typical: TypicalUpdate) -> dict[bytes, AggregateEntry]:
+    """Return the entry of each update that is used."""
     max_claim = MAX_TOKENS // MAX_AGGREGATE_ENTRIES  # An aggregate whose total is out of range could not be signed.
     entries = {}
     for key, share in shares.items():
-        if max_tokens <= 0:
-            cohort.reject(key, Rejection.FINISHED)
-            continue
         entry = cohort.reputations.get(key)
         num_tokens = typical.limit_credit(min(entry.num_tokens, max_claim), share.size)
         entries[key] = replace(entry, num_tokens=num_tokens, weight=min(1.0, share.size / entry.size))
-        max_tokens -= num_tokens
     return entries
 
 

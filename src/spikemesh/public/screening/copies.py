@@ -1,9 +1,10 @@
 """Recognize an update that repeats an earlier one, even if it was rescaled, thinned out or slightly perturbed.
 
-A delta's *fingerprint* holds its values at a secret sample of the coordinates. An update is a copy if nearly all of
-those have the same sign in one earlier delta. Updates that are less alike than that share their weight instead.
+A delta's *fingerprint* holds its values at a secret sample of the coordinates. Its *overlap* is the largest share
+of those that have the same sign in one earlier delta. An update is a copy if that is nearly all of them. Updates that
+are less alike than that share their weight instead.
 
-Shape letters: A is the number of trainable parameters, and K the number of sampled coordinates.
+Shape letters: P is the number of parameters in a fragment, and K the number of sampled coordinates.
 """
 
 from __future__ import annotations
@@ -12,11 +13,13 @@ import math
 from collections import deque
 from collections.abc import Iterable, Mapping
 from itertools import chain
+from statistics import fmean
 from typing import NamedTuple
 
 import numpy as np
 
 from spikemesh.public.screening.peers import find_typical
+from spikemesh.public.screening.reputations import MAX_KEYS
 from spikemesh.public.screening.vectors import Floats
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, Vector, count_chunks
 
@@ -53,8 +56,28 @@ class Fingerprint(NamedTuple):
     signs: int
 
 
+class RecentOverlaps:
+    """The mean overlap of each key's fragments during about the last round.
+
+    One fragment says too little. In the rows of rare tokens, for example, all honest guests make the same changes.
+    """
+
+    def __init__(self, num_fragments: int) -> None:
+        self._num_fragments = num_fragments
+        self._overlaps: dict[bytes, deque[float]] = {}
+
+    def is_copy(self, key: bytes, overlap: float) -> bool:
+        """Note the `overlap` of a key's newest fragment, and return whether that fragment is a copy."""
+        overlaps = self._overlaps.pop(key, None) or deque(maxlen=self._num_fragments)
+        overlaps.append(overlap)
+        self._overlaps[key] = overlaps
+        if len(self._overlaps) > MAX_KEYS:
+            del self._overlaps[next(iter(self._overlaps))]
+        return min(overlap, fmean(overlaps)) >= MIN_SHARED_SIGNS
+
+
 class CopyDetector:
-    """The secret sample, and the fingerprints of recent deltas."""
+    """The secret sample of one fragment, and the fingerprints of its recent deltas."""
 
     def __init__(self, num_coordinates: int, rng: np.random.Generator) -> None:
         # The sample lies within a few chunks, so that only those have to be decoded.
@@ -69,7 +92,7 @@ class CopyDetector:
         self._directions: deque[Floats] = deque(maxlen=NUM_COMPARED)
 
     def take_fingerprint(self, delta: Vector) -> Fingerprint:
-        """Return the fingerprint of the changes [A]."""
+        """Return the fingerprint of the changes [P]."""
         values = np.concatenate([delta[span][sample] for span, sample in zip(self._spans, self._samples, strict=True)])
         bits = np.concatenate([values > 0, values < 0])
         direction = np.divide(values, np.linalg.norm(values) or 1, dtype=np.float32)
@@ -79,14 +102,14 @@ class CopyDetector:
         self._remembered.append(fingerprint.signs)
         self._directions.append(fingerprint.direction)
 
-    def is_copy(self, fingerprint: Fingerprint, others: Iterable[Fingerprint]) -> bool:
-        """Return whether `fingerprint` repeats a remembered delta, or one of the `others`."""
+    def measure_overlap(self, fingerprint: Fingerprint, others: Iterable[Fingerprint]) -> float:
+        """Return the largest share of its signs that `fingerprint` has from a remembered delta or one of `others`."""
         num_values = fingerprint.signs.bit_count()
         if num_values < MIN_SAMPLED_VALUES:
-            return False
-        limit = MIN_SHARED_SIGNS * num_values
+            return 0.0
         sources = chain((other.signs for other in others), self._remembered)
-        return any((fingerprint.signs & source).bit_count() >= limit for source in sources)
+        num_shared = max(((fingerprint.signs & source).bit_count() for source in sources), default=0)
+        return num_shared / num_values
 
     def count_lookalikes(self, fingerprints: Mapping[bytes, Fingerprint]) -> dict[bytes, float]:
         """Return how many updates resemble each key's, including itself (after FoolsGold, Fung et al. 2020).

@@ -4,7 +4,8 @@ A score shows only that an update starts downhill. This test also notices one th
 beside a true gradient. Honest training raises the loss too, for example when the learning rate goes up. But then all
 updates share the blame, and the aggregate is published with a shorter step.
 
-Shape letters: A is the number of trainable parameters, and S the number of sequences or batches in a sample.
+Shape letters: A is the number of trainable parameters, P that in a fragment, and S the number of sequences or batches
+in a sample.
 """
 
 from __future__ import annotations
@@ -20,12 +21,15 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.public.screening.model import Losses, ScreeningModel
 from spikemesh.public.screening.outer_step import Aggregate
 from spikemesh.public.screening.scores import measure
-from spikemesh.public.screening.vectors import Masked, TimesLr, WeightedSum
+from spikemesh.public.screening.vectors import Masked, Moved, Part, TimesLr, WeightedSum
 from spikemesh.utils.coordinates import Vector
 
 MAX_STANDARD_ERRORS = 3.0
 MAX_RISE = 0.002
-"""An aggregate is harmful if it raises the loss by more than this many standard errors and this fraction."""
+"""An aggregate is harmful if it raises the loss by more than this many standard errors and this fraction.
+
+This limit and the next are for a whole round. The aggregate of a fragment may use its part of them.
+"""
 
 SHORTER_STEPS = (1 / 2, 1 / 4, 1 / 16, 1 / 64)
 MAX_SHORTENED_RISE = 0.02
@@ -42,7 +46,7 @@ MAX_HONEST_SIZE_RATIO = 3.0
 
 
 class Share(NamedTuple):
-    """What one key adds to an aggregate: its clipped delta [A], the factor of that, and the size of their product."""
+    """What one key adds to an aggregate: its clipped delta [P], the factor of that, and the size of their product."""
 
     delta: Vector
     factor: float
@@ -77,17 +81,15 @@ class Trial(NamedTuple):
     Attributes:
         loss_change: The loss with the aggregate minus the loss without it.
         rise: The rise of the loss with the aggregate or with its whole step, whichever is worse.
-        worst_change: That worse change [A] of the weights.
+        worst_change: That worse change [P] of the weights.
+        is_harmful: Whether that rise is too large.
     """
 
     aggregate: Aggregate
     loss_change: float
     rise: Rise
     worst_change: Vector
-
-    @property
-    def is_harmful(self) -> bool:
-        return self.rise.exceeds(MAX_RISE)
+    is_harmful: bool
 
 
 @dataclass(frozen=True)
@@ -95,12 +97,16 @@ class LossTest:
     """Tries aggregates on the merged weights `theta` [A].
 
     Attributes:
-        compute_aggregate: Turns the sum [A] of some updates into an aggregate, whose step is multiplied by the given
+        span: The coordinates of the fragment that the aggregates change.
+        num_fragments: The number of fragments in a round.
+        compute_aggregate: Turns the sum [P] of some updates into an aggregate, whose step is multiplied by the given
             length.
     """
 
     model: ScreeningModel
     theta: Vector
+    span: slice
+    num_fragments: int
     compute_aggregate: Callable[[Vector, float], Aggregate]
 
     def try_aggregate(self, shares: Mapping[bytes, Share], *, boost: float = 1.0, length: float = 1.0) -> Trial:
@@ -114,11 +120,13 @@ class LossTest:
         before, with_aggregate, with_step = self.model.compare_losses(thetas)
         aggregate_rise = Rise.between(before, with_aggregate)
         step_rise = Rise.between(before, with_step)
+        rise = max(aggregate_rise, step_rise)
         return Trial(
             aggregate=aggregate,
             loss_change=float(with_aggregate.mean()) - float(before.mean()),
-            rise=max(aggregate_rise, step_rise),
+            rise=rise,
             worst_change=aggregate.change if aggregate_rise > step_rise else aggregate.step,
+            is_harmful=rise.exceeds(MAX_RISE / self.num_fragments),
         )
 
     def find_culprits(self, shares: Mapping[bytes, Share], trial: Trial) -> set[bytes]:
@@ -141,7 +149,7 @@ class LossTest:
         """Return the longest of the `SHORTER_STEPS` that may be published, if there is one."""
         for length in SHORTER_STEPS:
             trial = self.try_aggregate(shares, length=length)
-            if not trial.rise.exceeds(MAX_SHORTENED_RISE):
+            if not trial.rise.exceeds(MAX_SHORTENED_RISE / self.num_fragments):
                 return trial
         return None
 
@@ -154,19 +162,19 @@ class LossTest:
         return {key: share for key, share in shares.items() if slopes[key] <= middle}
 
     def _measure_slopes(self, shares: Mapping[bytes, Share], change: Vector) -> dict[bytes, float] | None:
-        """Return how steeply each share raises the loss after `change` [A], or None without a finite gradient."""
+        """Return how steeply each share raises the loss after `change` [P], or None without a finite gradient."""
         try:
             gradient = TimesLr(self.model.compute_gradient(self._move(change)), self.model.lr_multipliers)
         except SpikemeshError:
             return None
         deltas = [share.delta for share in shares.values()]
         # Values that an aggregate omits must not make up for the harm of those that it has.
-        measurements = measure(deltas, Masked(gradient, change), [slice(0, change.shape[0])])
+        measurements = measure(deltas, Masked(Part(gradient, self.span), change), [slice(0, change.shape[0])])
         slopes = {key: -shares[key].factor * each.descents[0] for key, each in zip(shares, measurements, strict=True)}
         return slopes if math.isfinite(sum(slopes.values())) else None
 
     def _move(self, change: Vector) -> Vector:
-        return WeightedSum([self.theta, change], [1.0, 1.0])
+        return Moved(self.theta, self.span, change)
 
 
 def _compute_mean_size(shares: Mapping[bytes, Share]) -> float:

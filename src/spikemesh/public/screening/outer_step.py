@@ -1,4 +1,4 @@
-"""An aggregator's outer optimizer, which turns the mean of its guests' updates into an aggregate.
+"""An aggregator's outer optimizer, which turns the mean of its guests' updates of a fragment into an aggregate.
 
     remainder += outer_lr * (the mean, with each matrix orthogonalized)
     aggregate  = quantize(the top k values of remainder)
@@ -11,7 +11,7 @@ arXiv 2607.03011). The *remainder* is error feedback (Stich et al. 2018). The gu
 
 Each value of the mean and of the remainder is divided by its learning-rate multiplier, as in a guest's update.
 
-Shape letters: A is the number of trainable parameters, and R and C are the rows and columns of a matrix.
+Shape letters: P is the number of parameters in a fragment, and R and C are the rows and columns of a matrix.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from spikemesh.public.screening.vectors import Floats, ScratchVector, TimesLr
-from spikemesh.swarm.codec import DENSE, QuantizedDelta, TiledTopK, WeightsWithDelta, compress, encode_tiles, open_delta
-from spikemesh.utils.coordinates import LrMultiplier, TensorSpec, Vector, divide_by_lr, iter_tiles, multiply_by_lr
+from spikemesh.public.fragments import Fragment
+from spikemesh.public.screening.vectors import Floats, TimesLr
+from spikemesh.swarm.codec import DENSE, QuantizedDelta, TiledTopK, compress, encode_tiles
+from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, iter_tiles, iter_tiles_of, multiply_by_lr
 from spikemesh.utils.files.scratch import Blob
 
 MAX_OUTER_LR = 4.0
@@ -79,50 +79,44 @@ class Aggregate(NamedTuple):
     """The result of an outer step.
 
     Attributes:
-        delta: The encoded delta of the aggregate.
-        change: The change [A] of the weights that `delta` encodes.
-        step: The change [A] of the weights that this cohort causes in the end, through this aggregate and later ones.
-        remainder: The next remainder [A].
+        delta: The encoded delta of the aggregate. It has the length of the whole model, and values in one fragment.
+        change: The change [P] of the weights that `delta` encodes.
+        step: The change [P] of the weights that this cohort causes in the end, through this aggregate and later ones.
+        remainder: The next remainder [P].
         length: The factor by which the step and the earlier remainder were multiplied.
     """
 
     delta: Blob
-    change: Vector
+    change: Floats
     step: Vector
-    remainder: Vector
+    remainder: Floats
     length: float
 
 
 @dataclass(frozen=True, kw_only=True)
 class OuterStep:
-    """Computes aggregates, tile by tile and matrix by matrix, so that it needs memory only for the largest matrix.
+    """Computes the aggregates of one fragment.
+
+    The last two axes of a tensor are its matrices, so a block-sparse matrix is orthogonalized block by block.
 
     Attributes:
-        tensors: The layout of the vector. The last two axes of a tensor are its matrices, so a block-sparse matrix is
-            orthogonalized block by block.
-        scratch_folder: Where large temporary files go.
+        num_coordinates: The size of the whole model.
+        lr_multipliers: Those of the fragment, counted from its start.
+        scratch_folder: Where the temporary file of a large delta goes.
     """
 
-    tensors: Sequence[TensorSpec]
+    fragment: Fragment
+    num_coordinates: int
     lr_multipliers: Sequence[LrMultiplier]
     fixed_point_exponent: int
     scratch_folder: Path | None
-
-    @property
-    def num_coordinates(self) -> int:
-        return sum(spec.num_coordinates for spec in self.tensors)
-
-    @property
-    def tensor_spans(self) -> list[slice]:
-        bounds = accumulate((spec.num_coordinates for spec in self.tensors), initial=0)
-        return [slice(start, stop) for start, stop in pairwise(bounds)]
 
     def compute_aggregate(
         self,
         total: Vector,
         length: float = 1.0,
         *,
-        previous: Vector | None,
+        previous: Floats | None,
         num_workers: float,
         fraction: float,
         delay: float = 0.0,
@@ -130,58 +124,67 @@ class OuterStep:
         """Take an outer step, and compress it.
 
         Args:
-            total: The sum [A] of this aggregator's updates.
+            total: The sum [P] of this aggregator's updates.
             length: Multiplies the step and `previous`.
-            previous: The remainder [A] after the last aggregate, which stays unchanged. None stands for zeros.
+            previous: The remainder [P] after the last aggregate, which stays unchanged. None stands for zeros.
             num_workers: The number of workers in the whole run.
-            fraction: The fraction of the coordinates that the aggregate changes.
+            fraction: The fraction of the fragment's coordinates that the aggregate changes.
             delay: See `compute_outer_lr`.
         """
-        size = self.num_coordinates
-        step = ScratchVector(size, self.scratch_folder)
-        for span in iter_tiles(size):  # Whole tiles are the cheapest to add up. The next loop replaces them.
+        step = np.empty(self.fragment.num_coordinates, np.float32)
+        for span in iter_tiles(len(step)):  # Whole tiles are the cheapest to add up.
             step[span] = np.float32(length / num_workers) * total[span]
 
-        remainder = ScratchVector(size, self.scratch_folder)
         matrix_lr = compute_outer_lr(num_workers, delay)
         plain_lr = min(compute_outer_lr(num_workers), MAX_PLAIN_OUTER_LR)  # Lowering it for late aggregates did harm.
         for span, matrix_shape in self._iter_parts():
             if matrix_shape is None:
-                values = np.float32(plain_lr) * step[span]
+                step[span] *= np.float32(plain_lr)
             else:
-                values = np.float32(matrix_lr) * orthogonalize(step[span].reshape(matrix_shape)).ravel()
-            step[span] = values
-            if previous is not None:
-                values += np.float32(length) * previous[span]
-            remainder[span] = values
+                step[span] = np.float32(matrix_lr) * orthogonalize(step[span].reshape(matrix_shape)).ravel()
 
-        delta = encode_tiles(self._extract_tiles(remainder, fraction), size, self.scratch_folder)
-        zeros = np.broadcast_to(np.float32(0), size)
-        change = WeightsWithDelta(zeros, open_delta(delta, num_coordinates=size), self.fixed_point_exponent)
+        remainder = np.zeros_like(step) if previous is None else np.float32(length) * previous
+        remainder += step
+        change = np.zeros_like(step)
+        tiles = self._extract_tiles(remainder, change, fraction)
+        delta = encode_tiles(tiles, self.num_coordinates, self.scratch_folder)
         return Aggregate(delta, change, TimesLr(step, self.lr_multipliers), remainder, length)
 
     def _iter_parts(self) -> Iterator[tuple[slice, tuple[int, ...] | None]]:
         """Yield the coordinates of each matrix with its shape, and those of each other tile with None."""
-        for spec, span in zip(self.tensors, self.tensor_spans, strict=True):
+        for spec, span in zip(self.fragment.tensors, self.fragment.tensor_spans, strict=True):
             shape = spec.shape[-2:]
             if len(shape) == 2 and min(shape) >= MIN_MATRIX_SIDE and not spec.masked:
                 size = math.prod(shape)
                 for first in range(span.start, span.stop, size):
                     yield slice(first, first + size), shape
             else:
-                for tile in iter_tiles(spec.num_coordinates):
-                    yield slice(span.start + tile.start, span.start + tile.stop), None
+                for tile in iter_tiles_of(span):
+                    yield tile, None
 
-    def _extract_tiles(self, remainder: ScratchVector, fraction: float) -> Iterator[QuantizedDelta]:
-        """Move the largest values out of `remainder`. The rounding errors stay behind, like all other values."""
+    def _extract_tiles(self, remainder: Floats, change: Floats, fraction: float) -> Iterator[QuantizedDelta]:
+        """Move the largest values of `remainder` [P] to `change` [P], and yield them in tiles of the whole model.
+
+        The rounding errors stay behind, like all other values.
+        """
         top_k = TiledTopK(fraction)
-        for span in iter_tiles(self.num_coordinates):
+        for span in iter_tiles(len(remainder)):
             top_k.count(remainder[span])
-        for span in iter_tiles(self.num_coordinates):
-            relative = remainder[span]
-            changes = multiply_by_lr(relative, span, self.lr_multipliers)
+
+        offset = self.fragment.span.start
+        for tile in iter_tiles(self.num_coordinates):
+            tile_size = tile.stop - tile.start
+            span = slice(max(tile.start - offset, 0), min(tile.stop - offset, len(remainder)))
+            if span.start >= span.stop:
+                yield QuantizedDelta.empty(tile_size, DENSE)
+                continue
+            values = multiply_by_lr(remainder[span], span, self.lr_multipliers)
+            # The fragment may begin or end within the tile.
+            num_before = offset + span.start - tile.start
+            padded = np.pad(values, (num_before, tile_size - num_before - len(values)))
+            indices = num_before + top_k.select(remainder[span])
             # The values of a sum vary more than those of one update. `TOP_K` would inflate the small ones.
-            sent = compress(changes, top_k.select(relative), DENSE, self.fixed_point_exponent)
-            changes[sent.indices] -= sent.dequantize(self.fixed_point_exponent)
-            remainder[span] = divide_by_lr(changes, span, self.lr_multipliers)
+            sent = compress(padded, indices, DENSE, self.fixed_point_exponent)
+            change[span][sent.indices - num_before] = sent.dequantize(self.fixed_point_exponent)
+            remainder[span] = divide_by_lr(values - change[span], span, self.lr_multipliers)
             yield sent

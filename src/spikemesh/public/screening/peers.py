@@ -66,7 +66,7 @@ def count_effective_workers(sizes: Collection[float]) -> float:
 
 
 class RecentUpdates:
-    """The latest update or aggregate of each member, if it arrived in the last two rounds.
+    """The latest update or list of guests of each member, if it arrived in the last two rounds.
 
     One round would not do, because another node's aggregate may arrive just before one cohort and just after the
     next.
@@ -83,6 +83,8 @@ class RecentUpdates:
         return self._own_aggregate_key is not None
 
     def add(self, update: Update, *, is_own: bool) -> None:
+        if not update.ends_round:  # It does not say whose work it holds.
+            return
         self._this_round[update.worker] = update
         if is_own:
             self._own_aggregate_key = update.worker

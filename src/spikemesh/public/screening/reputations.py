@@ -10,16 +10,17 @@ import dataclasses
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from statistics import fmean
 
 from msgspec.structs import replace
 
 from spikemesh.public.screening.peers import find_typical
-from spikemesh.public.screening.scores import MAX_SCORE
+from spikemesh.public.screening.scores import MAX_SCORE, cap_score
 from spikemesh.swarm.codec.records import MAX_ENTRY_NAME_BYTES
 from spikemesh.swarm.crdt import AggregateEntry, Update
 
 REPUTATION_RATE = 1 / 3
-"""The weight of the latest score in a reputation, which starts at the first score."""
+"""The weight of the latest round in a reputation, which starts at the score of the first round."""
 
 MIN_TRUST = 1 / 4
 """A key with less trust is not used, and is no longer established."""
@@ -27,9 +28,9 @@ MIN_TRUST = 1 / 4
 MIN_TRUST_RANGE = 5.0
 """Trust reaches 0 at least this far below the typical reputation. On a plateau, smaller differences are chance."""
 
-PROMOTION_UPDATES = 3
+PROMOTION_ROUNDS = 3
 PROMOTION_REPUTATION = 3.0
-"""A key is established after that many trusted updates in a row, if it has this reputation."""
+"""A key is established after trusted fragments in a row for that many rounds, if it has this reputation."""
 PROMOTION_MARGIN = 1.5
 """On a plateau, it suffices to be within this margin of the typical reputation, which the luckier keys set."""
 
@@ -46,14 +47,18 @@ class Reputations:
     """What an aggregator knows about its guests' keys.
 
     Attributes:
+        num_fragments: The number of scores that a key gets in a round.
         guests: The latest entry of each key. The most recently seen key comes last.
-        streaks: For each new key, the number of its trusted updates in a row.
+        first_scores: The scores of each key that has not been scored for a whole round yet.
+        streaks: For each new key, the number of its trusted fragments in a row.
         demoted: The keys that have lost their status here, and that no aggregate has reported yet.
         typical: The typical reputation of the peers.
         promotions: How many keys may become established at the time `promotions_s` (a token bucket).
     """
 
+    num_fragments: int = 1
     guests: dict[bytes, AggregateEntry] = field(default_factory=dict)
+    first_scores: dict[bytes, tuple[float, ...]] = field(default_factory=dict)
     streaks: dict[bytes, int] = field(default_factory=dict)
     demoted: set[bytes] = field(default_factory=set)
     typical: float = MAX_SCORE
@@ -62,7 +67,11 @@ class Reputations:
 
     def copy(self) -> Reputations:
         return dataclasses.replace(
-            self, guests=dict(self.guests), streaks=dict(self.streaks), demoted=set(self.demoted)
+            self,
+            guests=dict(self.guests),
+            first_scores=dict(self.first_scores),
+            streaks=dict(self.streaks),
+            demoted=set(self.demoted),
         )
 
     def get(self, key: bytes) -> AggregateEntry:
@@ -81,13 +90,14 @@ class Reputations:
         """Adopt what an aggregate says about its guests, unless this node has judged a later update of theirs."""
         for entry in entries:
             if entry.seq > self.get(entry.key).seq:
-                self._store(replace(entry, reputation=max(-MAX_SCORE, min(entry.reputation, MAX_SCORE))))
+                self._store(replace(entry, reputation=cap_score(entry.reputation)))
+                self.first_scores.pop(entry.key, None)
         self.forget_oldest()
 
     def add_score(self, update: Update, score: float, *, size: float, num_tokens: int) -> None:
-        """Make `update` the latest one of its signer, and move that key's reputation toward `score`."""
+        """Make `update` the latest one of its signer, and add the `score` of its fragment to that key's reputation."""
         guest = self.get(update.signer)
-        rate = REPUTATION_RATE if guest.key in self.guests else 1.0
+        reputation = self._compute_reputation(guest.key, score)
         self._store(
             AggregateEntry(
                 key=guest.key,
@@ -96,11 +106,27 @@ class Reputations:
                 num_updates=1,
                 num_tokens=num_tokens,
                 name=update.name.encode()[:MAX_ENTRY_NAME_BYTES].decode(errors="ignore"),
-                reputation=guest.reputation + rate * (score - guest.reputation),
+                reputation=reputation,
                 is_established=guest.is_established,
                 size=size,
             )
         )
+
+    def _compute_reputation(self, key: bytes, score: float) -> float:
+        """Return the reputation of `key` after one more score.
+
+        Scores count standard deviations, so n fragments together score sqrt(n) times their mean (Stouffer's method).
+        Each is capped alone, or one good fragment could hide several of noise.
+        """
+        if key in self.guests and key not in self.first_scores:
+            rate = 1 - (1 - REPUTATION_RATE) ** (1 / self.num_fragments)
+            reputation = self.guests[key].reputation
+            return float(reputation + rate * (cap_score(math.sqrt(self.num_fragments) * score) - reputation))
+
+        scores = (*self.first_scores.pop(key, ()), score)
+        if len(scores) < self.num_fragments:
+            self.first_scores[key] = scores
+        return fmean(cap_score(math.sqrt(len(scores)) * each) for each in scores)
 
     def compare_with(self, active_keys: Iterable[bytes]) -> None:
         """Take the typical reputation from the established ones among the `active_keys`.
@@ -117,7 +143,7 @@ class Reputations:
         return 1 - shortfall / max(self.typical, MIN_TRUST_RANGE)
 
     def promote(self, keys: Iterable[bytes], now_s: float) -> None:
-        """Count a trusted update of each of the `keys`, and establish those that have earned it, in this order."""
+        """Count a trusted fragment of each of the `keys`, and establish those that have earned it, in this order."""
         elapsed_hours = (now_s - self.promotions_s) / 3600
         self.promotions = min(self.promotions + elapsed_hours * PROMOTIONS_PER_HOUR, MAX_PROMOTION_BURST)
         self.promotions_s = now_s
@@ -126,7 +152,8 @@ class Reputations:
             if guest.is_established:
                 continue
             streak = self.streaks.pop(guest.key, 0) + 1
-            if streak >= PROMOTION_UPDATES and guest.reputation >= min_reputation and self.promotions >= 1:
+            has_streak = streak >= PROMOTION_ROUNDS * self.num_fragments
+            if has_streak and guest.reputation >= min_reputation and self.promotions >= 1:
                 self.promotions -= 1
                 self.demoted.discard(guest.key)
                 self._store(replace(guest, is_established=True))
@@ -139,7 +166,10 @@ class Reputations:
         self.streaks.pop(key, None)
         if guest.is_established:
             self.demoted.add(key)
-        reputation = -MAX_SCORE if is_harmful else guest.reputation
+        reputation = guest.reputation
+        if is_harmful:
+            reputation = -MAX_SCORE
+            self.first_scores.pop(key, None)
         self._store(replace(guest, is_established=False, reputation=reputation))
 
     def forget_oldest(self) -> None:
@@ -150,6 +180,7 @@ class Reputations:
             keys = [key for key, guest in self.guests.items() if guest.is_established == is_established]
             for key in keys[:-MAX_KEYS]:
                 del self.guests[key]
+                self.first_scores.pop(key, None)
                 self.streaks.pop(key, None)
                 self.demoted.discard(key)
 

@@ -8,14 +8,13 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import SpikemeshError
-from spikemesh.public.screening.vectors import ScratchVector
-from spikemesh.utils.coordinates import LrMultiplier, Vector, iter_tiles, multiply_by_lr
+from spikemesh.public.screening.vectors import Floats
+from spikemesh.utils.coordinates import LrMultiplier, Vector, iter_tiles, iter_tiles_of, multiply_by_lr
 
 STEEP_RATIO = 10.0
 """The values of a gradient are capped at this multiple of their mean magnitude.
@@ -24,7 +23,7 @@ A few parameters, such as gains, would otherwise decide every score by their sig
 """
 
 GRADIENT_DECAY = 0.7
-"""The factor by which earlier gradients fade in each cohort.
+"""The factor by which earlier gradients fade in each round.
 
 A guest's update follows the gradients of the last few rounds, so their average recognizes it better than the newest.
 """
@@ -34,6 +33,10 @@ MAX_SCORE = 10.0
 
 MIN_TENSOR_SCORE = -2.0
 """A tensor with a lower score is left out of its update. Large tensors would otherwise hide poison in small ones."""
+
+
+def cap_score(score: float) -> float:
+    return max(-MAX_SCORE, min(score, MAX_SCORE))
 
 
 @dataclass(frozen=True)
@@ -56,7 +59,7 @@ class Measurement:
         deviation = math.sqrt(self.variances.sum())
         if not deviation:  # The update changes nothing that matters, which not even a plateau excuses.
             return -MAX_SCORE
-        return max(-MAX_SCORE, min(float(self.descents.sum()) / deviation, MAX_SCORE))
+        return cap_score(float(self.descents.sum()) / deviation)
 
     @property
     def is_uphill(self) -> npt.NDArray[np.bool_]:
@@ -64,40 +67,33 @@ class Measurement:
         return self.descents < MIN_TENSOR_SCORE * np.sqrt(self.variances)
 
 
-def average_gradients(
-    previous: Vector | None, gradient: Vector, lr_multipliers: Sequence[LrMultiplier], scratch_folder: Path | None
-) -> Vector:
-    """Return the moving average [A] with one more `gradient` [A]. `previous` is None before the first.
+def add_gradient_(average: Floats, gradient: Vector, lr_multipliers: Sequence[LrMultiplier]) -> None:
+    """Add one more `gradient` [A] to the moving `average` [A], which starts as zeros.
 
     Each gradient is multiplied by the learning-rate multipliers, scaled to the mean magnitude 1, and capped.
 
     Raises:
-        SpikemeshError: If the gradient is not finite.
+        SpikemeshError: If the gradient is not finite. The average is then unchanged.
     """
-    num_coordinates = gradient.shape[0]
-    average = ScratchVector(num_coordinates, scratch_folder)
+    num_coordinates = len(average)
     magnitude = 0.0
     for span in iter_tiles(num_coordinates):
         slopes = multiply_by_lr(gradient[span], span, lr_multipliers)
         magnitude += float(np.sum(np.abs(slopes), dtype=np.float64)) / num_coordinates
-        average[span] = slopes
     if not math.isfinite(magnitude):
         raise SpikemeshError("the merged model's gradient is not finite, so its training has diverged.")
 
     for span in iter_tiles(num_coordinates):
-        slopes = np.clip(average[span] / np.float32(magnitude or 1.0), -STEEP_RATIO, STEEP_RATIO)
-        if previous is not None:
-            slopes += np.float32(GRADIENT_DECAY) * previous[span]
-        average[span] = slopes
-    return average
+        slopes = multiply_by_lr(gradient[span], span, lr_multipliers)
+        average[span] *= np.float32(GRADIENT_DECAY)
+        average[span] += np.clip(slopes / np.float32(magnitude or 1.0), -STEEP_RATIO, STEEP_RATIO)
 
 
 def measure(deltas: Sequence[Vector], gradient: Vector, tensor_spans: Sequence[slice]) -> list[Measurement]:
     """Compare each guest's delta [A] with a `gradient` [A] that has been multiplied by the learning rates."""
     measurements = [Measurement(*np.zeros((3, len(tensor_spans)))) for _ in deltas]
     for index, tensor_span in enumerate(tensor_spans):
-        for tile in iter_tiles(tensor_span.stop - tensor_span.start):
-            span = slice(tensor_span.start + tile.start, tensor_span.start + tile.stop)
+        for span in iter_tiles_of(tensor_span):
             slopes = gradient[span]
             for delta, measurement in zip(deltas, measurements, strict=True):
                 values = delta[span]

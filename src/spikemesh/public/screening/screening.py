@@ -1,6 +1,9 @@
 """Turn a cohort of guests' updates into one aggregate. docs/design/aggregation.md gives the reason for each step.
 
-Shape letters: A is the number of trainable parameters.
+A cohort holds one fragment of each update. Reputations and the gradient are shared by all fragments, and everything
+else is done for each on its own.
+
+Shape letters: A is the number of trainable parameters, and P that in a fragment.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from pathlib import Path
 
 import numpy as np
 
+from spikemesh.public.fragments import Fragment
 from spikemesh.public.limits import NEGLIGIBLE_WEIGHT
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import (
@@ -24,16 +28,17 @@ from spikemesh.public.screening.cohort import (
     give_credit,
     limit_new_keys,
 )
-from spikemesh.public.screening.copies import CopyDetector
+from spikemesh.public.screening.copies import CopyDetector, RecentOverlaps
 from spikemesh.public.screening.loss_test import LossTest, Share, Trial
 from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.public.screening.outer_step import OuterStep
 from spikemesh.public.screening.peers import RecentUpdates, TypicalUpdate, count_effective_workers
 from spikemesh.public.screening.reputations import MIN_TRUST, Reputations
-from spikemesh.public.screening.scores import average_gradients, measure
+from spikemesh.public.screening.scores import add_gradient_, measure
+from spikemesh.public.screening.vectors import Floats
 from spikemesh.swarm.crdt import AggregateEntry, Update
 from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction
-from spikemesh.utils.coordinates import TensorSpec, Vector
+from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.scratch import Blob
 
 MAX_REMOVALS = 3
@@ -49,7 +54,8 @@ class ClosedCohort:
 
     Attributes:
         rejections: For each update of the cohort in order, why it was not used, or None if it was.
-        entries: The entries of the aggregate, by ascending key. If there are none, there is no aggregate to publish.
+        entries: What the guests have added to the aggregate, by ascending key. `RoundCredit` adds them up. If there are
+            none, there is no aggregate to publish.
         delta: The encoded delta of the aggregate, whose weight is 1.
         loss_change: The loss with the aggregate minus the loss without it, on the aggregator's sample.
         step_length: It is below 1 if the whole outer step would have raised the loss.
@@ -67,39 +73,54 @@ class ClosedCohort:
         return {entry.key for entry in used if entry.weight * self.step_length < NEGLIGIBLE_WEIGHT}
 
 
+@dataclass
+class _FragmentState:
+    """What screening keeps for one fragment.
+
+    Attributes:
+        remainder: The part [P] of earlier cohorts that no aggregate has published yet. None stands for zeros.
+    """
+
+    outer: OuterStep
+    copies: CopyDetector
+    remainder: Floats | None = None
+
+
 class Screening:
     """One aggregator's outer optimizer, and what it knows about its guests. One thread at a time may call its methods.
 
     Args:
-        tensors: The layout of the run's parameters.
+        fragments: The fragments of the run's model.
         rng: Draws the coordinates at which copies are recognized. Guests must not be able to predict it.
-        scratch_folder: Where large temporary files go.
-
-    Attributes:
-        remainder: The part [A] of earlier cohorts that no aggregate has published yet. None stands for zeros.
+        scratch_folder: Where the temporary file of a large delta goes.
     """
 
     def __init__(
         self,
         model: ScreeningModel,
         *,
-        tensors: Sequence[TensorSpec],
+        fragments: Sequence[Fragment],
         fixed_point_exponent: int,
         rng: np.random.Generator,
         scratch_folder: Path | None = None,
     ) -> None:
         self._model = model
-        self._outer = OuterStep(
-            tensors=tensors,
-            lr_multipliers=model.lr_multipliers,
-            fixed_point_exponent=fixed_point_exponent,
-            scratch_folder=scratch_folder,
-        )
-        self._copies = CopyDetector(self._outer.num_coordinates, rng)
+        num_coordinates = fragments[-1].span.stop
+        self._fragments = []
+        for fragment in fragments:
+            outer = OuterStep(
+                fragment=fragment,
+                num_coordinates=num_coordinates,
+                lr_multipliers=fragment.localize(model.lr_multipliers),
+                fixed_point_exponent=fixed_point_exponent,
+                scratch_folder=scratch_folder,
+            )
+            self._fragments.append(_FragmentState(outer, CopyDetector(fragment.num_coordinates, rng)))
+        self._overlaps = RecentOverlaps(len(fragments))
         self._recent = RecentUpdates()
-        self._gradient: Vector | None = None
-        self._reputations = Reputations()  # Other threads read it, so it is replaced instead of changed.
-        self.remainder: Vector | None = None
+        self._gradient = np.zeros(num_coordinates, np.float32)  # It takes no memory until the first cohort.
+        self._is_gradient_due = True
+        self._reputations = Reputations(len(fragments))  # Other threads read it, so it is replaced instead of changed.
 
     def observe(self, update: Update, *, is_own: bool) -> None:
         """Learn from an update that counts in the run: its workers, and their reputations.
@@ -110,7 +131,7 @@ class Screening:
             is_own: Whether the update is one of this node's own aggregates.
         """
         self._recent.add(update, is_own=is_own)
-        if update.aggregate is not None:
+        if update.aggregate:
             reputations = self._reputations.copy()
             reputations.adopt(update.aggregate)
             reputations.compare_with(self._recent.get_guests())
@@ -122,44 +143,40 @@ class Screening:
         return self._reputations.guests
 
     def close_cohort(
-        self,
-        updates: Sequence[Submitted],
-        theta: Vector,
-        *,
-        num_aggregators: int,
-        now_s: float,
-        progress: float,
-        max_tokens: float,
+        self, updates: Sequence[Submitted], theta: Vector, *, num_aggregators: int, now_s: float, progress: float
     ) -> ClosedCohort:
         """Screen, clip and add up the `updates`, and take an outer step.
 
         If the model or the disk raises an error, nobody has been judged, and the same cohort can be closed again.
 
         Args:
-            updates: At most one update of each of at most `MAX_AGGREGATE_ENTRIES` keys, in the order of their arrival.
+            updates: The same fragment of one to `MAX_AGGREGATE_ENTRIES` keys, in the order of their arrival.
             theta: The merged weights [A].
             num_aggregators: The number of the run's aggregators, including this one.
             now_s: A monotonic time, which limits how fast keys become established.
             progress: The fraction of the run's budget that is spent.
-            max_tokens: What is left of that budget. As among members, the update that reaches it is the last one.
         """
+        if self._is_gradient_due:  # The model's passes do not shrink with a fragment, so one serves a whole round.
+            add_gradient_(self._gradient, self._model.compute_gradient(theta), self._model.lr_multipliers)
+            self._is_gradient_due = False
+
+        state = self._fragments[updates[0].update.fragment]
         unit = max(self._model.estimate_change(progress), MIN_EXPECTED_CHANGE)
         cohort = Cohort(updates, self._reputations.copy(), self._recent, unit)
-        self._reject_copies(cohort)
-        self._reject_untrusted(cohort, theta)
+        self._reject_copies(cohort, state.copies)
+        self._reject_untrusted(cohort, state.outer.fragment)
         cohort.reputations.promote(cohort.updates, now_s)
-        trial, entries = self._find_harmless_aggregate(cohort, theta, num_aggregators, max_tokens)
+        trial, entries = self._find_harmless_aggregate(cohort, state, theta, num_aggregators)
 
         for key in cohort.updates:
-            self._copies.remember(cohort.fingerprints[key])
+            state.copies.remember(cohort.fingerprints[key])
         cohort.reputations.forget_oldest()
         self._reputations = cohort.reputations
-        self._recent.end_round()
 
         rejections = tuple(cohort.rejections.get(submitted.update.signer) for submitted in updates)
         if trial is None:
             return ClosedCohort(rejections=rejections)
-        self.remainder = trial.aggregate.remainder
+        state.remainder = trial.aggregate.remainder
         return ClosedCohort(
             rejections=rejections,
             entries=entries,
@@ -168,35 +185,39 @@ class Screening:
             step_length=trial.aggregate.length,
         )
 
-    def skip_round(self) -> None:
-        """End a round without a cohort, so that the workers who have left are forgotten."""
+    def end_round(self) -> None:
+        """Note that each fragment has had its turn, with or without a cohort. Workers who have left are forgotten."""
         self._recent.end_round()
+        self._is_gradient_due = True
+
+    def get_remainder(self, fragment: int) -> Floats | None:
+        """Return the part [P] of a fragment's cohorts that no aggregate has published yet. None stands for zeros."""
+        return self._fragments[fragment].remainder
 
     def clear_remainder(self) -> None:
-        """Forget the remainder, so that no later aggregate holds a part of the earlier cohorts."""
-        self.remainder = None
+        """Forget all remainders, so that no later aggregate holds a part of the earlier cohorts."""
+        for state in self._fragments:
+            state.remainder = None
 
-    def _reject_copies(self, cohort: Cohort) -> None:
+    def _reject_copies(self, cohort: Cohort, copies: CopyDetector) -> None:
         """Reject repeated work. That costs no reputation, because the copier may have been faster than its source."""
         for key, submitted in list(cohort.updates.items()):
-            fingerprint = self._copies.take_fingerprint(submitted.delta)
-            if self._copies.is_copy(fingerprint, cohort.fingerprints.values()):
+            fingerprint = copies.take_fingerprint(submitted.delta)
+            overlap = copies.measure_overlap(fingerprint, cohort.fingerprints.values())
+            if self._overlaps.is_copy(key, overlap):
                 cohort.reject(key, Rejection.COPY)
                 cohort.active_keys.remove(key)  # Without a fresh score, the key has no say.
             else:
                 cohort.fingerprints[key] = fingerprint
 
-    def _reject_untrusted(self, cohort: Cohort, theta: Vector) -> None:
+    def _reject_untrusted(self, cohort: Cohort, fragment: Fragment) -> None:
         """Score the updates, and reject those whose keys then have a far lower reputation than their peers."""
-        model = self._model
         reputations = cohort.reputations
-        newest = model.compute_gradient(theta)
-        self._gradient = average_gradients(self._gradient, newest, model.lr_multipliers, self._outer.scratch_folder)
         deltas = [submitted.delta for submitted in cohort.updates.values()]
-        measurements = measure(deltas, self._gradient, self._outer.tensor_spans)
+        measurements = measure(deltas, self._gradient[fragment.span], fragment.tensor_spans)
         for (key, submitted), measurement in zip(cohort.updates.items(), measurements, strict=True):
             cohort.measurements[key] = measurement
-            size = math.sqrt(measurement.squares.sum() / self._outer.num_coordinates) / cohort.unit
+            size = math.sqrt(measurement.squares.sum() / fragment.num_coordinates) / cohort.unit
             reputations.add_score(submitted.update, measurement.score, size=size, num_tokens=submitted.num_tokens)
 
         reputations.compare_with(cohort.active_keys)
@@ -206,28 +227,28 @@ class Screening:
                 reputations.demote(key)
 
     def _find_harmless_aggregate(
-        self, cohort: Cohort, theta: Vector, num_aggregators: int, max_tokens: float, *, num_removals: int = 0
+        self, cohort: Cohort, state: _FragmentState, theta: Vector, num_aggregators: int, *, num_removals: int = 0
     ) -> tuple[Trial | None, tuple[AggregateEntry, ...]]:
         """Return the aggregate to publish, if there is one, and its entries."""
         if not cohort.updates:
             return None, ()
+        fragment = state.outer.fragment
         peers = cohort.get_peers() or [cohort.reputations.get(key) for key in cohort.updates]
         typical = TypicalUpdate.among(peers, self._model.round_tokens)
-        shares = clip(cohort, typical, self._count_lookalikes(cohort), self._outer.tensor_spans)
+        shares = clip(cohort, typical, _count_lookalikes(cohort, state.copies), fragment.tensor_spans)
         shares = limit_new_keys(cohort, shares, typical, num_aggregators)
-        entries = give_credit(cohort, shares, typical, max_tokens)
-        if not entries:
+        if not shares:
             return None, ()
-        shares = {key: shares[key] for key in entries}
+        entries = give_credit(cohort, shares, typical)
 
         compute_aggregate = partial(
-            self._outer.compute_aggregate,
-            previous=self.remainder,
+            state.outer.compute_aggregate,
+            previous=state.remainder,
             num_workers=self._count_workers(shares, typical, num_aggregators),
             fraction=compute_aggregate_fraction(num_aggregators),
             delay=find_delay(cohort),
         )
-        test = LossTest(self._model, theta, compute_aggregate)
+        test = LossTest(self._model, theta, fragment.span, len(self._fragments), compute_aggregate)
         trial = test.try_aggregate(shares)
         if not trial.is_harmful:
             return trial, add_demoted(entries, cohort.reputations)
@@ -236,23 +257,15 @@ class Screening:
             for key in sorted(culprits):
                 cohort.reject(key, Rejection.HARMFUL)
                 cohort.reputations.demote(key, is_harmful=True)
-            del trial  # This frees its files.
-            return self._find_harmless_aggregate(
-                cohort, theta, num_aggregators, max_tokens, num_removals=num_removals + 1
-            )
+            del trial  # This frees its vectors.
+            return self._find_harmless_aggregate(cohort, state, theta, num_aggregators, num_removals=num_removals + 1)
 
         if shorter := test.shorten(shares):
             return shorter, add_demoted(entries, cohort.reputations)
         for key in shares:
             cohort.reject(key, Rejection.WITHHELD)
-        self.clear_remainder()
+        state.remainder = None
         return None, ()
-
-    def _count_lookalikes(self, cohort: Cohort) -> dict[bytes, float]:
-        fingerprints = {key: cohort.fingerprints[key] for key in cohort.updates}
-        established = {guest.key: fingerprints[guest.key] for guest in cohort.reputations.get_established(fingerprints)}
-        # New keys must not be able to shrink an established one by imitating it.
-        return self._copies.count_lookalikes(fingerprints) | self._copies.count_lookalikes(established)
 
     def _count_workers(self, shares: Mapping[bytes, Share], typical: TypicalUpdate, num_aggregators: int) -> float:
         """Return the number of workers in the run. Small updates count as less, so they do not dilute the others."""
@@ -262,3 +275,10 @@ class Screening:
         if not self._recent.has_own_aggregate:  # The other aggregators may be about to publish for the first time too.
             return max(num_workers, num_aggregators * count_effective_workers(own_sizes.values()))
         return num_workers
+
+
+def _count_lookalikes(cohort: Cohort, copies: CopyDetector) -> dict[bytes, float]:
+    fingerprints = {key: cohort.fingerprints[key] for key in cohort.updates}
+    established = {guest.key: fingerprints[guest.key] for guest in cohort.reputations.get_established(fingerprints)}
+    # New keys must not be able to shrink an established one by imitating it.
+    return copies.count_lookalikes(fingerprints) | copies.count_lookalikes(established)

@@ -1,39 +1,66 @@
-"""Vectors that need no main memory, because their slices are read from a file or computed on demand.
+"""Vectors that need no memory, because their slices are computed on demand.
 
-Shape letters: A is the number of trainable parameters.
+Shape letters: A is the length of a vector, and P that of a part of it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.utils.coordinates import LrMultiplier, Vector, multiply_by_lr
-from spikemesh.utils.files.scratch import Scratch
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, count_chunks, multiply_by_lr
+from spikemesh.utils.coordinates.changes import ChunkVersion, get_chunk_versions
 
 Floats = npt.NDArray[np.float32]
 
 
-class ScratchVector:
-    """A float32 vector [A] whose slices can be read once they are assigned. A large one is in a temporary file."""
+@dataclass(frozen=True)
+class Part:
+    """The coordinates `span` of `vector` [A], as a `Vector` [P] of their own."""
+
+    vector: Vector
+    span: slice
 
     dtype = np.dtype(np.float32)
 
-    def __init__(self, num_coordinates: int, folder: Path | None) -> None:
-        self.shape = (num_coordinates,)
-        self._scratch = Scratch(self.dtype.itemsize * num_coordinates, folder)
+    @property
+    def shape(self) -> tuple[int]:
+        return (self.span.stop - self.span.start,)
 
     def __getitem__(self, span: slice, /) -> Floats:
         start, stop, _ = span.indices(self.shape[0])
-        data = self._scratch.read(self.dtype.itemsize * start, self.dtype.itemsize * (stop - start))
-        return np.frombuffer(data, np.float32).copy()
+        return self.vector[self.span.start + start : self.span.start + stop]
 
-    def __setitem__(self, span: slice, values: Floats, /) -> None:
-        self._scratch.write(self.dtype.itemsize * span.start, values.data)
+
+class Moved:
+    """The weights `theta` [A], with `change` [P] added to the coordinates `span`.
+
+    Attributes:
+        chunk_versions: They let a model that has `theta` load only that part (see `ChangeFinder`).
+    """
+
+    dtype = np.dtype(np.float32)
+
+    def __init__(self, theta: Vector, span: slice, change: Vector) -> None:
+        self._theta = theta
+        self._span = span
+        self._change = change
+        self.shape = theta.shape
+        self.chunk_versions = list(get_chunk_versions(theta))
+        for index in range(span.start // CHUNK_COORDINATES, count_chunks(span.stop)):
+            self.chunk_versions[index] = ChunkVersion()
+
+    def __getitem__(self, span: slice, /) -> Floats:
+        start, stop, _ = span.indices(self.shape[0])
+        values: Floats = np.array(self._theta[span], np.float32)
+        first = max(start, self._span.start)
+        end = min(stop, self._span.stop)
+        if first < end:
+            values[first - start : end - start] += self._change[first - self._span.start : end - self._span.start]
+        return values
 
 
 @dataclass(frozen=True)

@@ -96,6 +96,12 @@ class QuantizedDelta:
         codes, scales = quantize(values, num_sent, codebook, fixed_point_exponent)
         return cls(num_coordinates, indices, codes, scales, codebook)
 
+    @classmethod
+    def empty(cls, num_coordinates: int, codebook: Codebook) -> QuantizedDelta:
+        """Return the delta that changes nothing."""
+        no_bytes = np.empty(0, np.uint8)
+        return cls(num_coordinates, np.empty(0, np.int64), no_bytes, no_bytes, codebook)
+
     def __post_init__(self) -> None:
         if not 1 <= self.num_coordinates <= MAX_COORDINATES:
             raise ValueError(f"num_coordinates must be in 1..{MAX_COORDINATES}, got {self.num_coordinates}")

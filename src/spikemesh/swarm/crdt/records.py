@@ -214,7 +214,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         delta_hash: BLAKE3 hash of the encoded delta, which is transferred separately.
         delta_bytes: Size of the encoded delta.
         seq: The number of this update among those of the node that trained it, counted from 1. It need not be unique.
-            A guest's updates and an aggregator's aggregates each have one for every fragment.
+            The fragments of a guest's update share one, whereas each aggregate has its own.
         round: The round that produced the delta, among those of the node that trained it, counted from 1.
         clock: A Lamport clock, which exceeds that of every update that the signer had merged. It orders the history.
         version_vector: For each other worker, the sequence number of the newest update that the signer had received, as

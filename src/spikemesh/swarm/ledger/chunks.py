@@ -140,6 +140,7 @@ class WeightsView:
 
     def __init__(self, accumulator: Accumulator, initial_weights: Vector, fixed_point_exponent: int) -> None:
         self.shape = (accumulator.num_coordinates,)
+        self.chunk_versions = accumulator.chunks  # See `ChangeFinder`.
 
         @lru_cache(CACHED_TILES)
         def compute(start: int, stop: int) -> npt.NDArray[np.float32]:

@@ -1,7 +1,8 @@
 """The layout of a model's trainable parameters in one flat vector.
 
 `table` maps the model's tensors to coordinates, the indices of the vector. `chunks` splits the vector into fixed-size
-blocks, and `merkle` combines the hashes of those blocks into one hash. `vector` reads the vector in slices.
+blocks, and `merkle` combines the hashes of those blocks into one hash. `vector` reads the vector in slices, and
+`changes` finds the slices that have changed.
 
 This package imports nothing else from spikemesh.
 """
@@ -10,6 +11,7 @@ This package imports nothing else from spikemesh.
 # ruff: noqa: F401
 # mypy: implicit-reexport
 
+from spikemesh.utils.coordinates.changes import ChangeFinder
 from spikemesh.utils.coordinates.chunks import CHUNK_COORDINATES, compute_chunk_sizes, count_chunks, find_chunk_bounds
 from spikemesh.utils.coordinates.merkle import compute_merkle_root
 from spikemesh.utils.coordinates.table import (
@@ -27,5 +29,6 @@ from spikemesh.utils.coordinates.vector import (
     divide_by_lr,
     is_finite,
     iter_tiles,
+    iter_tiles_of,
     multiply_by_lr,
 )

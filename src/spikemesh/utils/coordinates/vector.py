@@ -73,6 +73,12 @@ def iter_tiles(num_coordinates: int) -> Iterator[slice]:
         yield slice(start, min(start + TILE_COORDINATES, num_coordinates))
 
 
+def iter_tiles_of(span: slice) -> Iterator[slice]:
+    """Cut the coordinates `span` into slices of a tile's size, beginning at their start."""
+    for tile in iter_tiles(span.stop - span.start):
+        yield slice(span.start + tile.start, span.start + tile.stop)
+
+
 def is_finite(vector: Vector) -> bool:
     """Return whether a vector has neither infinities nor NaNs."""
     return all(np.isfinite(vector[span]).all() for span in iter_tiles(vector.shape[0]))

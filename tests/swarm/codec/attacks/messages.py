@@ -96,10 +96,10 @@ def _invalid_messages() -> Iterator[tuple[str, dict[str, Any]]]:
         yield "welcome", {"proof": proof, "peers": []}
     yield "submission", {"record": b""}
     yield "submission", {"record": bytes(MAX_RECORD_BYTES + 1)}
-    receipt = {"state": "queued", "due_s": 1.0, "max_bytes": 1}
+    receipt = {"state": "queued", "due_s": [1.0], "max_bytes": 1}
     yield "receipt", receipt | {"state": "maybe"}
     for due_s in (-1.0, float("inf"), float("nan")):
-        yield "receipt", receipt | {"due_s": due_s}
+        yield "receipt", receipt | {"due_s": [due_s]}
     for max_bytes in (-1, 1 << 41):
         yield "receipt", receipt | {"max_bytes": max_bytes}
     yield "receipt", receipt | {"outcomes": [[1, 7]]}

@@ -102,7 +102,7 @@ def _set_up(request: Request, channel: Channel) -> None:
     channel.send(Row("preset", f"{title}: {describe_size(preset.family)}; {batch}"))
 
     train = preset.train.replace(budget_tokens=NUM_BUDGET_ROUNDS * preset.train.round_tokens)
-    outer = preset.outer.replace(round_s=0.0)  # Only a public run may set it.
+    outer = preset.outer.replace(round_s=0.0, fragments=0)  # Only a public run may set them.
     fit = create_run(
         RunFolder(request.run_path),
         data=None,

@@ -1,0 +1,66 @@
+"""Add up what each guest has contributed to the fragments of a round, so that the history lists it only once."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from statistics import fmean
+
+from msgspec.structs import replace
+
+from spikemesh.swarm.crdt import AggregateEntry
+from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
+
+
+class RoundCredit:
+    """The entries of the aggregates that an aggregator has published since it last listed its guests.
+
+    A guest reports for each fragment the tokens that it has trained since it last sent that fragment. It earns their
+    mean over all fragments of the model. Each token thus counts once, and only in part if some fragments are missing.
+    """
+
+    def __init__(self, num_fragments: int) -> None:
+        self._num_fragments = num_fragments
+        self._entries: dict[bytes, list[AggregateEntry]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._entries)
+
+    def add(self, entries: Iterable[AggregateEntry]) -> None:
+        """Count the entries of a cohort whose aggregate has been published."""
+        for entry in entries:
+            self._entries.setdefault(entry.key, []).append(entry)
+
+    def copy(self) -> RoundCredit:
+        copied = RoundCredit(self._num_fragments)
+        for entries in self._entries.values():
+            copied.add(entries)
+        return copied
+
+    def clear(self) -> None:
+        self._entries.clear()
+
+    def take_list(self, standings: Mapping[bytes, AggregateEntry]) -> tuple[AggregateEntry, ...]:
+        """Remove and return one entry per key, by ascending key. Keys that do not fit wait for the next list.
+
+        Args:
+            standings: The current reputation and status of the keys, which a rejected fragment may have lowered.
+        """
+        keys = list(self._entries)[:MAX_AGGREGATE_ENTRIES]
+        return tuple(self._add_up(self._entries.pop(key), standings.get(key)) for key in sorted(keys))
+
+    def _add_up(self, entries: list[AggregateEntry], standing: AggregateEntry | None) -> AggregateEntry:
+        latest = standing or entries[-1]
+        used = [entry for entry in entries if entry.num_updates]
+        if not used:
+            return replace(latest, num_updates=0, num_tokens=0)
+        num_tokens = sum(entry.num_tokens for entry in used)
+        # A key that has waited for a later list may have more than a round's entries, and must not exceed the limit.
+        max_tokens = max(entry.num_tokens for entry in used)
+        return replace(
+            latest,
+            num_updates=1,
+            num_tokens=min(math.ceil(num_tokens / self._num_fragments), max_tokens),
+            size=fmean(entry.size for entry in used),
+            weight=fmean(entry.weight for entry in used),
+        )

@@ -1,0 +1,153 @@
+"""Screening judges fragments as it judges whole updates, and a round's credit counts each token once.
+
+Shape letters: A is the number of parameters.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from spikemesh.public.protocol import Rejection
+from spikemesh.public.screening.credit import RoundCredit
+from spikemesh.public.screening.reputations import Reputations
+from spikemesh.swarm.crdt import AggregateEntry
+from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, vector
+from tests.public.screening.toy import Floats, ToyRun, make_key, make_update
+
+NUM_FRAGMENTS = 8
+SIZE = 32 * 1024
+HONEST = range(4)
+SUSPECT = 9
+
+
+def close_round(run: ToyRun, changes: dict[int, Floats]) -> dict[int, list[Rejection | None]]:
+    """Close a cohort for each fragment of the guests' `changes` [A]. Return each guest's outcomes."""
+    outcomes: dict[int, list[Rejection | None]] = {guest: [] for guest in changes}
+    for fragment in run.fragments:
+        closed = run.close([run.submit(guest, values, fragment=fragment.index) for guest, values in changes.items()])
+        for guest, rejection in zip(changes, closed.rejections, strict=True):
+            outcomes[guest].append(rejection)
+    return outcomes
+
+
+def train_all(run: ToyRun) -> dict[int, Floats]:
+    return {guest: run.train() for guest in (*HONEST, SUSPECT)}
+
+
+@pytest.fixture
+def run() -> ToyRun:
+    """A run with established guests."""
+    run = ToyRun(SIZE, num_fragments=NUM_FRAGMENTS)
+    for _ in range(3):
+        assert not run.aggregator.guests or not run.get(SUSPECT).is_established
+        close_round(run, train_all(run))
+    assert run.get(SUSPECT).is_established
+    return run
+
+
+def test_fragments_take_the_same_step_as_the_whole_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)  # Fragments then begin and end within tiles.
+
+    def find_step(num_fragments: int) -> Floats:
+        run = ToyRun(3 * CHUNK_COORDINATES, num_fragments=num_fragments)
+        close_round(run, train_all(run))
+        assert run.calls["gradient"] == 1
+        return run.theta + np.concatenate([run.aggregator.get_remainder(index) for index in range(num_fragments)])
+
+    np.testing.assert_allclose(find_step(5), find_step(1), atol=1e-6)
+
+
+def send_noise(run: ToyRun, changes: dict[int, Floats], span: slice) -> Floats:
+    return run.train(signal=0.0)[span]
+
+
+def send_copy(run: ToyRun, changes: dict[int, Floats], span: slice) -> Floats:
+    return changes[0][span]
+
+
+@pytest.mark.parametrize(("forge", "num_honest"), [(send_noise, 0), (send_noise, 1), (send_copy, 0)])
+def test_key_that_stops_training_is_rejected_even_with_one_good_fragment(
+    run: ToyRun, forge: Callable[[ToyRun, dict[int, Floats], slice], Floats], num_honest: int
+) -> None:
+    span = slice(run.fragments[num_honest].span.start, SIZE)
+    for _ in range(8):
+        changes = train_all(run)
+        changes[SUSPECT][span] = forge(run, changes, span)
+        outcomes = close_round(run, changes)
+    assert None not in outcomes[SUSPECT]
+    assert all(outcomes[guest] == [None] * NUM_FRAGMENTS for guest in HONEST)
+
+
+def test_a_fragment_in_which_all_guests_agree_is_no_copy(run: ToyRun) -> None:
+    """That happens in the rows of rare tokens."""
+    span = run.fragments[3].span
+    common = run.train()[span]
+    for _ in range(3):
+        changes = train_all(run)
+        for values in changes.values():
+            values[span] = common
+        assert all(outcomes == [None] * NUM_FRAGMENTS for outcomes in close_round(run, changes).values())
+
+
+def test_poison_in_one_fragment_is_found_in_that_cohort(run: ToyRun) -> None:
+    span = run.fragments[0].span
+    wall = np.zeros(SIZE, np.float32)
+    wall[span] = np.sign(run.draw_noise()[span])
+    run.walls = [40 * wall]
+    changes = train_all(run)
+    changes[SUSPECT][span] = np.abs(changes[SUSPECT][span]) * np.sign(run.downhill + 2 * wall)[span]
+    outcomes = close_round(run, changes)
+    assert outcomes[SUSPECT][0] is Rejection.HARMFUL and None not in outcomes[SUSPECT]
+    assert all(outcomes[guest] == [None] * NUM_FRAGMENTS for guest in HONEST)
+
+
+@pytest.mark.parametrize("num_scores", [1, 3, NUM_FRAGMENTS, 6 * NUM_FRAGMENTS])
+def test_the_reputation_of_noise_varies_no_more_than_the_score_of_a_whole_update(num_scores: int) -> None:
+    rng = np.random.default_rng(0)
+    reputations = Reputations(NUM_FRAGMENTS)
+    for guest in range(200):
+        for score in rng.standard_normal(num_scores):
+            reputations.add_score(make_update(make_key(guest)), score, size=1.0, num_tokens=1)
+    assert statistics.stdev(entry.reputation for entry in reputations.guests.values()) < 1.15
+
+
+@pytest.mark.parametrize("num_rounds", [1, 4])
+def test_a_reputation_does_not_depend_on_the_number_of_fragments(num_rounds: int) -> None:
+    def find_reputation(num_fragments: int) -> float:
+        reputations = Reputations(num_fragments)
+        for whole_score in (8.0, 2.0, 5.0, 3.0)[:num_rounds]:
+            for _ in range(num_fragments):
+                reputations.add_score(make_update(b"key"), whole_score / num_fragments**0.5, size=1.0, num_tokens=1)
+        return reputations.get(b"key").reputation
+
+    assert find_reputation(NUM_FRAGMENTS) == pytest.approx(find_reputation(1))
+
+
+def make_entry(guest: int, num_tokens: int) -> AggregateEntry:
+    return AggregateEntry(key=make_key(guest), seq=1, round=1, num_updates=1, num_tokens=num_tokens)
+
+
+@given(st.dictionaries(st.integers(0, 9), st.lists(st.integers(0, 1000), min_size=1, max_size=NUM_FRAGMENTS)))
+def test_a_guest_earns_the_mean_over_all_fragments_once(claims: dict[int, list[int]]) -> None:
+    credit = RoundCredit(NUM_FRAGMENTS)
+    for guest, tokens in claims.items():
+        credit.add(make_entry(guest, num_tokens) for num_tokens in tokens)
+    entries = credit.take_list({})
+    assert [entry.key for entry in entries] == sorted(map(make_key, claims))
+    for entry in entries:
+        assert entry.num_updates == 1
+        assert 0 <= entry.num_tokens - sum(claims[int.from_bytes(entry.key)]) / NUM_FRAGMENTS < 1
+    assert not credit
+
+
+def test_guests_that_do_not_fit_wait_for_the_next_list() -> None:
+    credit = RoundCredit(NUM_FRAGMENTS)
+    credit.add(make_entry(guest, NUM_FRAGMENTS) for guest in range(MAX_AGGREGATE_ENTRIES + 3))
+    assert [len(credit.take_list({})) for _ in range(3)] == [MAX_AGGREGATE_ENTRIES, 3, 0]
