@@ -112,9 +112,10 @@ class _Run:
         outer.live[:] += CHANGE * self._rng.standard_normal(outer.num_coordinates, np.float32)
         costs = RoundCosts([], [], [], [], num_temporary_bytes=0)
         written_bytes = list[int]()
+        keys = range(num_updates, 2 * num_updates)  # An established key of an earlier round would limit the others.
         for fragment in self._fragments:
             signs = _time(partial(extract_signs, outer, fragment.span, Selection(), MAX_MOMENTUM), costs.publish_s)
-            cohort = [self._make_submitted(index, fragment, signs) for index in range(num_updates)]
+            cohort = [self._make_submitted(index, fragment, signs) for index in keys]
             with _count_temporary_writes(written_bytes):
                 aggregate = _time(partial(self._close_cohort, cohort), costs.close_s)
                 record, _ = make_update(0, next(self._seqs), delta=bytes(aggregate), run_id=ledger.run_id)
