@@ -82,7 +82,7 @@ def render_public() -> str:
         aggregator_mbit = f"{8 * plan.aggregator.download_bytes_per_s / 1e6:.0f}"
         rows.append((str(count), _format_minutes(timing.round_s), f"{plan.num_rounds:,}", *guest_gb, aggregator_mbit))
     guest_headings = "guest's download per day (GB)", "its upload (GB)"
-    headings = "guests", "round (min)", "rounds", *guest_headings, "aggregator's traffic each way (Mbit/s)"
+    headings = "guests", "round (min)", "rounds", *guest_headings, "aggregator's download (Mbit/s)"
     caption = f"These runs have {NUM_AGGREGATORS} aggregators, and train on {format_tokens(plan.num_tokens)} tokens."
     return f"{caption}\n\n{_format_table(headings, rows)}"
 

@@ -42,6 +42,9 @@ def create(
     buckets: Sequence[str | Path] = (),
     relay: str | None = None,
     public: bool | None = None,
+    guests: int | None = None,
+    link: str | None = None,
+    monthly_gb: float | None = None,
     eval_data: str | Path | None = None,
 ) -> Run:
     """Create a new run in `folder`, with you as its admin.
@@ -81,6 +84,11 @@ def create(
         public: Whether guests (workers without an invite) may train too. Aggregators screen and combine their updates.
             By default, only a run that continues a public one is public. Unlike `init --public`, this does not turn
             your own training off. Join with `train=False` to spare the guests the download of your updates.
+        guests: How many guests you expect to train at once in a public run. Its rounds become long enough for your
+            node to carry them. The default is 50.
+        link: Your download and upload speeds in Mbit/s, for a public run. The default is `"100/20"`.
+        monthly_gb: The most that your node of a public run may move per month, in both directions together. Rounds
+            become long enough for the expected guests, and further guests wait. By default there is no limit.
         eval_data: Private text on which your node measures updates. The default is random parts of its dataset.
 
     Returns:
@@ -114,6 +122,8 @@ def create(
         check_run_name(name)
     if seed is not None:
         check_seed(seed)
+    if guests is not None and guests < 1:
+        raise ValueError(f"guests must be at least 1, got {guests}")
     location = None if data is None else join_locations(data)
     check_dataset_exists(location)
     check_dataset_exists(eval_data)
@@ -131,6 +141,9 @@ def create(
         buckets=normalize_bucket_urls(buckets),
         relay=None if relay is None else check_relay(relay),
         public=public,
+        guests=guests,
+        link=link,
+        monthly_gb=monthly_gb,
     )
     run_folder = RunFolder(Path(folder))
     create_requested_run(run_folder, request, on_notice=log_if_warning, on_tokenizer=log_warning)

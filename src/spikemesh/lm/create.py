@@ -19,6 +19,7 @@ from spikemesh.errors import MissingPackage, ModelMismatch
 from spikemesh.lm.data import Corpus, Text, TokenizedText, take_spaced_pieces
 from spikemesh.lm.dataset_setup import NewDataset, make_run_dataset
 from spikemesh.lm.family import Family
+from spikemesh.lm.plan.default_round import choose_min_round_s
 from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.reference import compute_reference_losses
@@ -26,12 +27,13 @@ from spikemesh.lm.registry import explain_errors, pack_files
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.lm.tokenizer.library import learn_tokenizer
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_cpu_worker_bytes, estimate_scoring_bytes
+from spikemesh.run.config.link import DEFAULT_GUESTS
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import check_initial_weights_fit, check_new_run
 from spikemesh.run.create import ADMIN_KEEP_GB, write_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import TensorFileLayout
 from spikemesh.swarm.codec.records import MAX_PACKED_FILES_BYTES
-from spikemesh.swarm.crdt.aggregates import choose_num_fragments
 from spikemesh.swarm.crdt.records import Ancestry
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes, iter_spans
@@ -75,6 +77,7 @@ def create_run(
     seed: int,
     node_options: Mapping[str, object] = {},
     public: bool = False,
+    num_guests: int = DEFAULT_GUESTS,
     progress: Progress = SILENT,
 ) -> TokenizerFit:
     """Create a run with newly initialized weights in `folder`, and return the figures of its tokenizer.
@@ -88,6 +91,7 @@ def create_run(
         seed: The random seed of the initial weights.
         node_options: Options to save in the `config.toml` of the founder's node.
         public: Whether anybody may contribute as a guest, whose updates the founder's node screens.
+        num_guests: How many guests the default rounds leave room for, on the connection in `node_options`.
         progress: Receives progress updates.
 
     Raises:
@@ -122,7 +126,9 @@ def create_run(
             tensors = family.iter_initial_tensors(text, seq_len=train.seq_len, seed=seed)
             return write_weights_blob(store, family, tensors, progress)
 
-    description = _describe_run(Preset(family, train, preset.outer), dataset, public=public)
+    description = _describe_run(Preset(family, train, preset.outer), dataset)
+    if public:
+        description |= _describe_guests_rounds(preset, node_options, num_guests)
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
     return TokenizerFit(len(family.tokenizer), family.vocab_size, text.bytes_per_token)
 
@@ -188,6 +194,7 @@ def create_run_from_weights(
     ancestry: Ancestry | None = None,
     node_options: Mapping[str, object] = {},
     public: bool = False,
+    num_guests: int = DEFAULT_GUESTS,
     progress: Progress = SILENT,
 ) -> None:
     """Create a run in `folder` that starts from the `tensors`. `create_run` describes the other arguments.
@@ -206,7 +213,9 @@ def create_run_from_weights(
         return write_weights_blob(store, preset.family, tensors, progress)
 
     dataset = dataset or NewDataset()
-    description = _describe_run(preset, dataset, public=public)
+    description = _describe_run(preset, dataset)
+    if public:
+        description |= _describe_guests_rounds(preset, node_options, num_guests)
     if ancestry is not None:
         description["ancestry"] = ancestry
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
@@ -240,9 +249,7 @@ def _check_capacity(folder: RunFolder, preset: Preset, node_options: Mapping[str
     )
 
 
-def _describe_run(preset: Preset, dataset: NewDataset, *, public: bool) -> dict[str, Any]:
-    outer = preset.outer
-    num_fragments = outer.fragments or choose_num_fragments(preset.family.num_parameters, outer.round_s)
+def _describe_run(preset: Preset, dataset: NewDataset) -> dict[str, Any]:
     return {
         "architecture": preset.family.name,
         "model": preset.model.to_dict(),
@@ -254,9 +261,15 @@ def _describe_run(preset: Preset, dataset: NewDataset, *, public: bool) -> dict[
         "dataset": dataset.description,
         "budget_tokens": preset.train.budget_tokens,
         "round_tokens": preset.train.round_tokens,
-        "round_s": preset.outer.round_s or None,
-        "num_fragments": num_fragments if public else 1,
     }
+
+
+def _describe_guests_rounds(preset: Preset, node_options: Mapping[str, object], num_guests: int) -> dict[str, Any]:
+    if preset.outer.round_s:
+        return {"round_s": preset.outer.round_s}
+    config = NodeConfig().with_options(node_options)
+    link = config.choose_link(has_relays=config.relay != "none")
+    return {"min_round_s": choose_min_round_s(preset, link, num_guests)}
 
 
 def write_weights_blob(store: Store, family: Family, tensors: NamedTensors, progress: Progress = SILENT) -> bytes:

@@ -43,7 +43,8 @@ from spikemesh.models.loading import find_source_run
 from spikemesh.models.transformers.family import TransformersFamily
 from spikemesh.models.transformers.source import is_transformers_model, load_model_preset
 from spikemesh.notices import Notice
-from spikemesh.run.config.node_config import decode_dataset
+from spikemesh.run.config.link import DEFAULT_GUESTS
+from spikemesh.run.config.node_config import NodeConfig, decode_dataset
 from spikemesh.run.config.site_config import read_site_config, write_site_config
 from spikemesh.run.folder import RunFolder
 from spikemesh.utils.progress import SILENT, Progress
@@ -70,6 +71,9 @@ class RunRequest:
     buckets: Sequence[str]
     relay: str | None
     public: bool | None
+    guests: int | None = None
+    link: str | None = None
+    monthly_gb: float | None = None
 
 
 class Inheritance(NamedTuple):
@@ -136,17 +140,15 @@ def create_requested_run(
             raise ValueError(UNUSED_SEED)
         old_folder = find_source_run(source)
     folder.require_new()
-    network: dict[str, object] = {"bucket": request.buckets}
-    if request.relay is not None:
-        network["relay"] = request.relay
+    old_genesis = None if old_folder is None else old_folder.read_genesis()
+    was_public = old_genesis is not None and old_genesis.is_public
+    public = was_public if request.public is None else request.public
+    network = _choose_network_options(request, public=public)
     if source is None:
         fit = _create_from_scratch(folder, request, network, progress, on_notice)
         on_tokenizer(fit)
         return None
-    old_genesis = None if old_folder is None else old_folder.read_genesis()
     name = request.name or (DEFAULT_NAME if old_genesis is None else old_genesis.name)
-    was_public = old_genesis is not None and old_genesis.is_public
-    public = was_public if request.public is None else request.public
     if is_attached_source(source):
         if any((request.data, request.column, request.preset, request.overrides, request.eval_data)):
             raise ValueError(f"{source} is trained with `attach`, so its script chooses the data and the config")
@@ -159,6 +161,7 @@ def create_requested_run(
     site = read_site_config(old_folder.path) if public and old_folder is not None else None
     model = PretrainedModel.read(source, earlier, request.preset, request.overrides, public=public, on_notice=on_notice)
     refuse_unused_overrides(model.configs, request.overrides)
+    _refuse_unused_guests(request, model.configs)
     options = inherit_options(source, request.column, request.eval_data, has_new_data=request.data is not None)
     if was_public and not public:
         options.pop("train", None)  # The organizer of a public run only seals, but a private run needs its founder.
@@ -185,11 +188,30 @@ def create_requested_run(
         ancestry=ancestry,
         node_options=options | network,
         public=public,
+        num_guests=request.guests or DEFAULT_GUESTS,
         progress=progress,
     )
     if site is not None:
         write_site_config(folder.path, site.for_next_run())
     return Inheritance(options, model.preset)
+
+
+def _choose_network_options(request: RunRequest, *, public: bool) -> dict[str, object]:
+    """Return the requested options for the connection of the founder's node, or raise `ValueError`."""
+    if not public and (request.guests, request.link, request.monthly_gb) != (None, None, None):
+        raise ValueError("--guests, --link and --monthly-gb apply only to a public run (--public)")
+    limits = {"link": request.link, "monthly-gb": request.monthly_gb}
+    options: dict[str, object] = {name: value for name, value in limits.items() if value is not None}
+    NodeConfig().with_options(options)  # A mistake must show before the dataset is sampled.
+    options["bucket"] = request.buckets
+    if request.relay is not None:
+        options["relay"] = request.relay
+    return options
+
+
+def _refuse_unused_guests(request: RunRequest, configs: Preset) -> None:
+    if request.guests is not None and configs.outer.round_s:
+        raise ValueError("the expected guests (--guests) only choose the default rounds, so set outer.round_s to 0")
 
 
 def _refuse_unused_column(column: str | None, corpus: Corpus | None, options: Mapping[str, object]) -> None:
@@ -231,6 +253,7 @@ def _create_from_scratch(
     column = DEFAULT_COLUMN if request.column is None else request.column
     configs = choose_model(request.model, request.preset, request.overrides)
     refuse_unused_overrides(configs, request.overrides)
+    _refuse_unused_guests(request, configs)
     if request.seed is not None and isinstance(configs.family, TransformersFamily) and configs.model.pretrained:
         raise ValueError(UNUSED_SEED)
     check_new_model(folder, configs, public=bool(request.public))
@@ -254,6 +277,7 @@ def _create_from_scratch(
         seed=request.seed or 0,
         node_options=options,
         public=bool(request.public),
+        num_guests=request.guests or DEFAULT_GUESTS,
         progress=progress,
     )
     if request.model is not None and request.model.endswith(".py"):

@@ -16,7 +16,7 @@ from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.plan.aggregator import estimate_aggregation_memory_bytes, estimate_host_s
 from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
-from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_SPEEDUPS
+from spikemesh.lm.plan.speedups import LATE_DELAY, LATE_SPEEDUPS, MEASURED_DELAY, MEASURED_SPEEDUPS, estimate_speedup
 from spikemesh.lm.plan.usage import estimate_usage
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train.config import DevicePlan
@@ -25,11 +25,11 @@ from spikemesh.public.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET
 from spikemesh.run.config.link import FAST_LINK, HOME_LINK, Link
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.run.costs.capacity import FOLLOWER_PROCESS_BYTES
-from spikemesh.run.costs.usage import PROTOCOL_OVERHEAD
 from spikemesh.swarm.codec import max_delta_bytes
-from spikemesh.swarm.crdt.aggregates import compute_default_round_s
+from spikemesh.swarm.crdt.aggregates import PROTOCOL_OVERHEAD, compute_default_round_s
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS
+from spikemesh.ui.cli.commands.plan import GUEST_MBIT
 from tests.ui.cli.conftest import Run
 
 RESULTS = Path(__file__).parents[3] / "benchmarks" / "results"
@@ -180,8 +180,8 @@ def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:
 def test_a_guests_traffic_does_not_grow_with_the_swarm() -> None:
     few = plan(is_public=True, num_workers=3, num_aggregators=3)
     huge = plan(is_public=True, num_workers=2000, num_aggregators=32)
-    assert huge.timing.download_bytes_per_day == pytest.approx(few.timing.download_bytes_per_day)
-    assert huge.timing.upload_bytes_per_day == huge.timing.download_bytes_per_day
+    daily_bytes = [result.timing.download_bytes_per_day + result.timing.upload_bytes_per_day for result in (few, huge)]
+    assert daily_bytes[0] == pytest.approx(daily_bytes[1])
     assert plan(is_public=True, mbit=2).timing.join_s == math.inf
 
 
@@ -230,7 +230,40 @@ def test_the_quoted_speedups_are_those_of_the_benchmark() -> None:
         part = {20: "short", 240: quoted.model}[quoted.num_rounds]
         measured = read_results(f"speedup.{part}")[f"{quoted.worker}s{quoted.num_workers}.speedup"]
         assert quoted.speedup == round(measured, 1), quoted
-    assert LATE_SPEEDUP.speedup == round(read_results("speedup.short.late")["guests64_late.speedup"], 1)
+    for quoted in LATE_SPEEDUPS:
+        part = {20: "short", 240: quoted.model}[quoted.num_rounds]
+        measured = read_results(f"speedup.{part}.late")[f"guests{quoted.num_workers}_late.speedup"]
+        assert quoted.speedup == round(measured, 1), quoted
+
+
+def test_the_estimated_speedup_passes_through_the_measured_ones_and_never_exceeds_them() -> None:
+    early = [result for result in MEASURED_SPEEDUPS if (result.worker, result.model) == ("guest", "spiking")]
+    for results, delay in ((early, MEASURED_DELAY), (LATE_SPEEDUPS, LATE_DELAY)):
+        for result in results:
+            assert estimate_speedup(result.num_workers, result.num_rounds, delay) == pytest.approx(result.speedup)
+    assert estimate_speedup(10**6, 10**6, 0.0) <= max(result.speedup for result in early) + 1e-9
+    assert estimate_speedup(10, 100, 100.0) >= 1
+
+
+@pytest.mark.parametrize(("row", "preset"), [("1b_50", "1b"), ("1b_200", "1b"), ("10b_150", "10b")])
+def test_the_estimated_delay_matches_the_simulator(row: str, preset: str) -> None:
+    """If this fails after the benchmark has run again, fit the constants of `lm/plan/delay.py` to it."""
+    measured = read_results("public_run.delay")
+    round_s = 60 * measured[f"{row}.round"]
+    overrides = {"outer.round_s": round_s, "outer.fragments": int(measured.get(f"{row}.fragments", 1))}
+    num_guests = int(measured[f"{row}.guests"])
+    result = plan(preset, overrides, is_public=True, num_workers=num_guests, mbit=GUEST_MBIT, link=HOME_LINK)
+    assert result.delay.total_s / round_s == pytest.approx(measured[f"{row}.delay"], rel=0.2)
+
+
+def test_fragments_and_faster_uplinks_shorten_the_delay_and_raise_the_speedup() -> None:
+    def plan_1b(num_fragments: int, mbit: float) -> RunPlan:
+        overrides = {"outer.round_s": 300, "outer.fragments": num_fragments, "train.budget_tokens": 10**11}
+        return plan("1b", overrides, is_public=True, num_workers=50, mbit=mbit, link=HOME_LINK)
+
+    slow = plan_1b(1, 10)
+    for better in (plan_1b(8, 10), plan_1b(1, 50)):
+        assert better.delay.total_s < slow.delay.total_s and better.speedup > slow.speedup
 
 
 def test_one_aggregator_is_enough_for_a_few_guests_of_a_small_model() -> None:

@@ -123,7 +123,7 @@ def test_the_disk_of_an_attached_run_is_checked(founder: RunFolder, monkeypatch:
 
 def test_an_aggregator_is_warned_if_its_cohorts_do_not_fit(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     follower = Footprint(TINY.num_parameters, TINY.topk_fraction)
-    needed_bytes = follower.estimate_folder_bytes(keep_gb=4) + estimate_scratch_bytes(follower)
+    needed_bytes = follower.estimate_folder_bytes(keep_gb=4) + estimate_scratch_bytes(TINY.num_parameters)
     for free_bytes, is_warned in ((needed_bytes, False), (needed_bytes - 1, True)):
         set_free_bytes(monkeypatch, free_bytes)
         warning = check_disk(founder.path.with_name("new"), founder.read_genesis(), config=NodeConfig())

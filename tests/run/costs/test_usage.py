@@ -16,8 +16,10 @@ from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import TYPICAL_AGGREGATORS
-from spikemesh.run.costs.usage import GOSSIP_BYTES_PER_DAY, describe_usage
+from spikemesh.run.costs.usage import describe_usage
 from spikemesh.swarm.crdt import Settings
+from spikemesh.swarm.crdt.aggregates import GOSSIP_BYTES_PER_DAY
+from spikemesh.utils.units import format_bytes
 
 LISTING = Listing(origin=Web(), column="text", train=tuple(DataFile(f"{n}.parquet", 2 * 10**9) for n in range(50)))
 DATASET = estimate_dataset(LISTING, 1.7 * LISTING.num_bytes)
@@ -38,12 +40,13 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
         budget_tokens=preset.train.budget_tokens,
         round_tokens=preset.train.round_tokens,
         is_public=is_public,
+        min_round_s=60.0,
     )
     settings = Settings(round_s=round_s or None, round_tokens=preset.train.round_tokens)
     roster = SimpleNamespace(genesis=genesis, settings=settings, sealers=range(TYPICAL_AGGREGATORS))
     config = NodeConfig()
     device = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=True)
-    usage = estimate_usage(preset.family, preset.train, device, DATASET, num_threads=0)
+    usage = estimate_usage(preset.family, preset.train, device, DATASET, num_threads=0, is_guest=is_public)
     notice = describe_usage(Path("node"), roster, config, usage)
     scenario = Scenario(
         num_workers=num_workers,
@@ -64,4 +67,7 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
     for direction, planned_bytes in planned.items():
         number, unit = re.search(rf"([\d.]+) (\w+) {direction} ", notice.text).groups()
         assert float(number) * units[unit] - GOSSIP_BYTES_PER_DAY == pytest.approx(planned_bytes, rel=0.1)
+    if is_public and not round_s:
+        data_bytes = format_bytes(30 * notice.fields["data_bytes"])
+        assert re.search(f"a month +about 600 GB .*, and {data_bytes} for the dataset", notice.text)
     assert "dataset" not in describe_usage(Path("node"), roster, config, None).text

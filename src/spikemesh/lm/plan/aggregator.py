@@ -1,7 +1,8 @@
 """Estimate the costs of each aggregator of a public run, and how many guests they carry together.
 
-In each round, an aggregator downloads one update from each of its guests, screens them on its device, adds them up on
-its CPU and publishes one aggregate. It is assumed to have the same device as a guest, and not to train.
+In each round, an aggregator computes one gradient on its device. For each fragment, it downloads one update from each
+of its guests, adds them up on its CPU, tests the loss on its device and publishes an aggregate. It is assumed to have
+the same device as a guest, and not to train.
 """
 
 from __future__ import annotations
@@ -13,15 +14,16 @@ import msgspec
 
 from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset
-from spikemesh.lm.train.config import DevicePlan
+from spikemesh.lm.train.config import MIN_SCREENING_SEQUENCES, DevicePlan
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_scoring_bytes, estimate_screening_bytes
 from spikemesh.public.aggregator.disk import estimate_scratch_bytes
 from spikemesh.public.aggregator.traffic import AggregatorTraffic
 from spikemesh.public.limits import CLOSING_SHARE
+from spikemesh.public.signs import Selection
 from spikemesh.run.config.link import Link
 from spikemesh.run.costs.capacity import WEIGHT_BYTES, estimate_host_bytes
-from spikemesh.run.costs.usage import PROTOCOL_OVERHEAD
-from spikemesh.swarm.crdt.aggregates import compute_default_round_s
+from spikemesh.swarm.crdt.aggregates import choose_num_fragments, estimate_guest_traffic
+from spikemesh.utils.units import format_duration
 
 CLOSE_S_PER_PARAMETER = 89e-9
 CLOSE_S_PER_VALUE = 2.2e-9
@@ -30,16 +32,25 @@ AGGREGATE_S_PER_PARAMETER = 10e-9
 """The time for merging and sealing one aggregate. All three were measured for `10b` (docs/findings.md)."""
 MATRIX_COPIES = 5
 """The outer step has this many copies of a matrix in memory. That was measured too."""
+HELD_VECTORS = 2
+HELD_COHORTS = 2
+"""Main memory holds the remainder and the average gradient, and one cohort that closes while the next one fills."""
 
 COPY_BYTES_PER_S = 2e9
 """The speed at which weights and gradients move between main memory and a GPU, one tile at a time."""
-DEVICE_COPIES = 5
-"""For each cohort, an aggregator loads the weights for a gradient and for three losses, and reads the gradient."""
+NUM_TEST_PASSES = 3
+"""The loss test of a cohort loads three versions of its fragment, and computes the loss of each."""
+FRAGMENT_SAMPLE_SHARE = 1 / 4
+"""With several fragments, the sample for that test is this much smaller than the one for the gradient."""
 FORWARD_SHARE = 1 / 3
 """The time of a forward pass, relative to that of a training step."""
 
 RELAYED_SHARE = 0.1
 """The share of the pairs of nodes that are assumed to need a relay."""
+
+
+class NoSlots(ValueError):
+    """A planned run could not take any guest."""
 
 
 class AggregatorPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,13 +60,13 @@ class AggregatorPlan(msgspec.Struct, frozen=True, kw_only=True):
         num_aggregators: The number of aggregators for which these figures hold.
         num_slots: The number of guests that they carry together. Further guests wait, and are not in these figures.
         num_slots_with_member: The same if one member, such as an aggregator, trains and publishes its own updates.
-        round_s: The length of a round, in which each guest sends one update and each aggregator publishes their sum.
+        round_s: The length of a round, in which each guest sends each fragment once.
         is_stretched: Whether rounds are longer than the run's setting, because the aggregator needs that long.
+        num_fragments: The number of cohorts and aggregates in a round.
         cohort_updates: The number of guests' updates in an aggregate.
-        loads: The used share of each direction of its link. If one exceeds 1, the guests spend time waiting.
+        aggregate_bytes: The size of its aggregates of one round.
+        loads: The used share of each limit of its link. If one exceeds 1, the guests spend time waiting.
         time_share: The share of its time that it spends on screening and combining updates.
-        upload_bytes_per_s: The least that it must upload.
-        max_upload_bytes_per_s: The most that it uploads. It serves guests whenever its connection has room.
         relay_bytes_per_s: What a relay receives, and sends again, for the whole run.
         device_bytes: Its memory on a GPU, for one sequence at a time in half precision.
         host_bytes: Its main memory while it also scores the validation set, without the GPU's libraries.
@@ -67,13 +78,13 @@ class AggregatorPlan(msgspec.Struct, frozen=True, kw_only=True):
     num_slots_with_member: int
     round_s: float
     is_stretched: bool
+    num_fragments: int
     cohort_updates: int
     aggregate_bytes: int
     loads: dict[str, float]
     time_share: float
     download_bytes_per_s: float
     upload_bytes_per_s: float
-    max_upload_bytes_per_s: float
     relay_bytes_per_s: float
     device_bytes: int
     host_bytes: int
@@ -86,16 +97,27 @@ class AggregatorPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plan_aggregator(
-    preset: Preset, num_aggregators: int, *, num_guests: int, tokens_per_s: float, link: Link
+    preset: Preset, num_aggregators: int, *, set_round_s: float, num_guests: int, tokens_per_s: float, link: Link
 ) -> AggregatorPlan:
-    """Estimate the costs of one of `num_aggregators`, whose device trains at `tokens_per_s`."""
+    """Estimate the costs of one of `num_aggregators`, whose device trains at `tokens_per_s`.
+
+    Args:
+        set_round_s: The length of the run's rounds, which a slow aggregator stretches.
+
+    Raises:
+        NoSlots: If the link's monthly limit is too low for a single guest.
+    """
     footprint = estimate_footprint(preset)
     num_parameters = footprint.num_parameters
-    set_round_s = preset.outer.round_s or compute_default_round_s(num_parameters, num_aggregators)
     traffic = AggregatorTraffic(num_coordinates=num_parameters, num_aggregators=num_aggregators, round_s=set_round_s)
     member_bytes = footprint.update_bytes * set_round_s * tokens_per_s / preset.train.round_tokens
     num_slots_with_member = num_aggregators * replace(traffic, member_bytes=member_bytes).count_slots(link)
     num_slots = num_aggregators * traffic.count_slots(link)
+    if not num_slots:
+        raise NoSlots(
+            f"in rounds of {format_duration(set_round_s)}, a monthly limit of {link.monthly_gb:g} GB leaves no slot "
+            "for a guest. Choose longer rounds, or raise the limit"
+        )
     num_taken_slots = min(num_guests, num_slots)
     cohort_updates = math.ceil(num_taken_slots / num_aggregators)
 
@@ -106,10 +128,7 @@ def plan_aggregator(
     interval_s = round_s * max(1.0, *loads.values())
 
     download_bytes, upload_bytes = traffic.estimate_bytes(cohort_updates)
-    aggregate_bytes = footprint.as_aggregate(num_aggregators).update_bytes
-    all_copies_bytes = (1 + PROTOCOL_OVERHEAD) * (num_taken_slots + num_aggregators - 1) * aggregate_bytes
-    max_upload_bytes = min(max(upload_bytes, all_copies_bytes), interval_s * link.upload_mbit * 1e6 / 8)
-    guest_bytes = (1 + PROTOCOL_OVERHEAD) * num_aggregators * aggregate_bytes
+    guest_bytes = estimate_guest_traffic(num_parameters, num_aggregators).download_bytes
     run_bytes = num_taken_slots * guest_bytes + num_aggregators * download_bytes
 
     smallest = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=preset.family.has_checkpointing)
@@ -120,35 +139,58 @@ def plan_aggregator(
         num_slots_with_member=num_slots_with_member,
         round_s=round_s,
         is_stretched=round_s > set_round_s,
+        num_fragments=count_fragments(preset),
         cohort_updates=cohort_updates,
-        aggregate_bytes=aggregate_bytes,
+        aggregate_bytes=footprint.as_aggregate(num_aggregators).update_bytes,
         loads=loads,
         time_share=busy_s / interval_s,
         download_bytes_per_s=download_bytes / interval_s,
         upload_bytes_per_s=upload_bytes / interval_s,
-        max_upload_bytes_per_s=max_upload_bytes / interval_s,
         relay_bytes_per_s=RELAYED_SHARE * run_bytes / interval_s,
         device_bytes=estimate_screening_bytes(preset.family, preset.train, smallest),
-        host_bytes=PROCESS_BYTES + estimate_aggregation_memory_bytes(preset) + scoring_bytes,
-        scratch_bytes=estimate_scratch_bytes(footprint, cohort_updates, num_aggregators),
+        host_bytes=PROCESS_BYTES + estimate_aggregation_memory_bytes(preset, cohort_updates) + scoring_bytes,
+        scratch_bytes=estimate_scratch_bytes(num_parameters, cohort_updates),
     )
 
 
-def estimate_aggregation_memory_bytes(preset: Preset) -> int:
-    """Estimate the additional main memory for combining updates. The cohort and the outer state are on disk."""
+def count_fragments(preset: Preset) -> int:
+    """Return the number of fragments of a public run."""
+    return preset.outer.fragments or choose_num_fragments(preset.family.num_parameters, preset.outer.round_s)
+
+
+def estimate_aggregation_memory_bytes(preset: Preset, cohort_updates: int) -> int:
+    """Estimate the additional main memory for combining cohorts of this many updates."""
+    num_parameters = preset.family.num_parameters
     largest_matrix = max(math.prod(spec.shape[-2:]) for spec in preset.family.tensors)
-    return estimate_host_bytes(preset.family.num_parameters) + MATRIX_COPIES * WEIGHT_BYTES * largest_matrix
+    num_values = HELD_VECTORS * num_parameters + MATRIX_COPIES * largest_matrix
+    cohort_bytes = cohort_updates * Selection().count_bytes(num_parameters // count_fragments(preset))
+    return estimate_host_bytes(num_parameters) + WEIGHT_BYTES * num_values + HELD_COHORTS * cohort_bytes
 
 
 def estimate_host_s(num_parameters: int, cohort_updates: int, num_aggregators: int) -> float:
-    """Estimate an aggregator's CPU time in one round, in which it closes a cohort and merges everyone's aggregates."""
+    """Estimate an aggregator's CPU time in a round, in which it closes its cohorts and merges everyone's aggregates."""
     closing_s = CLOSE_S_PER_PARAMETER + CLOSE_S_PER_VALUE * cohort_updates
     return num_parameters * (closing_s + num_aggregators * AGGREGATE_S_PER_PARAMETER)
 
 
 def estimate_device_s(preset: Preset, tokens_per_s: float) -> float:
-    """Estimate a GPU's time for one cohort: a gradient, the three losses of the loss test, and the copies."""
+    """Estimate the time of an aggregator's device in one round."""
+    testing_s = count_fragments(preset) * estimate_loss_test_s(preset, tokens_per_s)
+    return estimate_gradient_s(preset, tokens_per_s) + testing_s
+
+
+def estimate_gradient_s(preset: Preset, tokens_per_s: float) -> float:
+    """Estimate the time for a round's gradient, and for copying it to main memory."""
     num_tokens = preset.train.count_screening_sequences(on_cpu=False) * preset.train.seq_len
-    computing_s = (1 + 3 * FORWARD_SHARE) * num_tokens / tokens_per_s
-    copied_bytes = DEVICE_COPIES * WEIGHT_BYTES * preset.family.num_parameters
-    return computing_s + copied_bytes / COPY_BYTES_PER_S
+    return num_tokens / tokens_per_s + WEIGHT_BYTES * preset.family.num_parameters / COPY_BYTES_PER_S
+
+
+def estimate_loss_test_s(preset: Preset, tokens_per_s: float) -> float:
+    """Estimate the time for the loss test of one cohort, including the copies of its fragment to the device."""
+    num_fragments = count_fragments(preset)
+    num_sequences = preset.train.count_screening_sequences(on_cpu=False)
+    if num_fragments > 1:
+        num_sequences = max(MIN_SCREENING_SEQUENCES, math.ceil(FRAGMENT_SAMPLE_SHARE * num_sequences))
+    pass_s = FORWARD_SHARE * num_sequences * preset.train.seq_len / tokens_per_s
+    copying_s = WEIGHT_BYTES * preset.family.num_parameters / num_fragments / COPY_BYTES_PER_S
+    return NUM_TEST_PASSES * (pass_s + copying_s)

@@ -5,8 +5,9 @@ accumulator, its integer sum of all updates. A node's traffic and merge time per
 workers, while its training time hardly does. The three work in parallel, so the slowest sets the length of a round.
 All workers are assumed to be alike and always online.
 
-In a public run the workers are guests, and a round lasts a set time. In it, a guest sends one update, and downloads and
-merges one aggregate per aggregator, whatever the number of guests. `aggregator.py` estimates what those nodes need.
+In a public run the workers are guests, and a round lasts a set time. In it, a guest sends each fragment once, and
+merges each aggregator's aggregates, whatever the number of guests. `aggregator.py` estimates what those nodes need,
+`default_round.py` chooses the length of a round, and `delay.py` says how late the guests' work comes back.
 
 A plan counts tokens, which is not the same as progress. `speedups.py` has what is known about that.
 
@@ -27,24 +28,25 @@ import msgspec
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.lm.data.estimate import DatasetEstimate
 from spikemesh.lm.plan.aggregator import AggregatorPlan, plan_aggregator
+from spikemesh.lm.plan.default_round import choose_min_round_s
+from spikemesh.lm.plan.delay import Delay, estimate_delay
 from spikemesh.lm.plan.rules_of_thumb import (
-    CORE_FLOP_PER_S,
     GPU_FLOP_PER_S,
-    TYPICAL_CORES,
     estimate_bytes_per_token,
+    guess_flop_per_s,
     guess_tokens_per_s,
 )
 from spikemesh.lm.plan.size import SizeEstimate, estimate_footprint, estimate_size
-from spikemesh.lm.plan.speedups import count_needed_rounds, count_useful_workers
+from spikemesh.lm.plan.speedups import count_needed_rounds, count_useful_workers, estimate_speedup
 from spikemesh.lm.presets import Preset
-from spikemesh.lm.train.config import SMALL_MODEL_PARAMETERS
 from spikemesh.public.limits import compute_max_update_tokens
 from spikemesh.public.signs import Selection
 from spikemesh.run.config.link import HOME_LINK, Link
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import MAX_HOST_BYTES, VALUE_BYTES, Footprint
-from spikemesh.run.costs.usage import DAY_S, PROTOCOL_OVERHEAD
+from spikemesh.run.costs.usage import DAY_S
 from spikemesh.swarm.codec import max_delta_bytes
+from spikemesh.swarm.crdt.aggregates import PROTOCOL_OVERHEAD, compute_default_round_s, estimate_guest_traffic
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
 
 PASS_S_PER_PARAMETER = 25e-9
@@ -61,7 +63,7 @@ A GPU goes on training meanwhile, for up to the fraction `MAX_LAG` of a round, a
 """
 ROUND_COPY_S_PER_PARAMETER = 20e-9
 REBASE_COPY_S_PER_PARAMETER = 2e-9
-"""A GPU waits while its state is copied at the end of a round, and while its weights are copied after a rebase."""
+"""A GPU waits while a member's state is copied at the end of a round, and its weights after a rebase."""
 REBASE_INTERVAL_S_PER_PARAMETER = 200e-9
 """The shortest time between two rebases. A rebase adds the other workers' updates to the weights in training."""
 
@@ -73,7 +75,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     """The workers and the data of a planned run. Its budget is part of the preset.
 
     Attributes:
-        num_workers: The number of workers.
+        num_workers: The number of workers. In a public run, it is also the number that `init` is told to expect.
         mbit: The speed of the slower direction of each worker's connection, in Mbit/s.
         dataset: The sizes of the run's dataset. None leaves its traffic and its cache out of the plan.
         tokens_per_s: Each worker's measured training speed. None uses a rule of thumb.
@@ -81,7 +83,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         restore_gb: Each node's disk budget for restore points.
         is_public: Whether the workers are guests, whose updates the aggregators combine.
         num_aggregators: The number of aggregators of a public run.
-        link: The connection of each aggregator.
+        link: The connection of each aggregator, with its monthly limit.
     """
 
     num_workers: int
@@ -150,7 +152,9 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     update_bytes: int
     """The size of a worker's update."""
     traffic_bytes: int
-    """The updates or aggregates that a node downloads per round. It uploads about as much, including its own update."""
+    """The updates or aggregates that a node downloads per round."""
+    upload_bytes: int
+    """What a worker uploads per round on average, including its own update."""
     data_traffic_bytes: int
     """What a worker downloads of the dataset per round."""
     join_bytes: int
@@ -177,6 +181,10 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The costs of each aggregator of a public run."""
     num_waiting: int
     """The number of guests beyond the aggregators' slots."""
+    delay: Delay | None
+    """The time until a guest's work comes back to it in an aggregate."""
+    speedup: float | None
+    """What so many guests with that delay are worth in a run of this length, if they train a small model."""
     inputs: tuple[Input, ...]
 
 
@@ -185,9 +193,10 @@ class _Round(NamedTuple):
 
     Attributes:
         num_tokens: The tokens of one worker.
-        footprint: Its `topk_fraction` and `update_bytes` describe one update, or in a public run one aggregate.
+        footprint: Its `topk_fraction` and `update_bytes` describe one update, or an aggregator's aggregates of a round.
         num_published: The number of these in the whole run.
         num_received: The number that one worker downloads.
+        upload_bytes: What one worker uploads.
         fixed_s: The length of a guest's round. A member's round lasts as long as its work takes.
         is_capped: Whether a guest could train on more tokens than an update may claim.
     """
@@ -196,13 +205,18 @@ class _Round(NamedTuple):
     footprint: Footprint
     num_published: int
     num_received: int
+    upload_bytes: float
     fixed_s: float | None = None
     is_capped: bool = False
 
 
 def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
-    """Estimate the costs of training `preset` with the workers of `scenario`."""
-    size = estimate_size(preset)
+    """Estimate the costs of training `preset` with the workers of `scenario`.
+
+    Raises:
+        NoSlots: If the aggregators' monthly limit is too low for a single guest.
+    """
+    size = estimate_size(preset, is_guest=scenario.is_public)
     footprint = estimate_footprint(preset)
     config = preset.train
     num_workers = scenario.num_workers
@@ -211,14 +225,14 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     text_bytes = round(config.budget_tokens * token_size.value)
 
     speed = _find_speed(preset, scenario)
-    each_round = _Round(config.round_tokens, footprint, num_workers, num_workers - 1)
+    # A member forwards about as many updates as it receives.
+    forwarded_bytes = (num_workers - 1) * footprint.update_bytes * (1 + PROTOCOL_OVERHEAD)
+    each_round = _Round(config.round_tokens, footprint, num_workers, num_workers - 1, forwarded_bytes)
     update_bytes = footprint.update_bytes
     aggregator = None
     num_waiting = 0
     if scenario.is_public:
-        aggregator = plan_aggregator(
-            preset, scenario.num_aggregators, num_guests=num_workers, tokens_per_s=speed.value, link=scenario.link
-        )
+        aggregator = _plan_aggregator(preset, scenario, speed.value)
         num_waiting = max(0, num_workers - aggregator.num_slots)
         num_workers -= num_waiting
         scenario = msgspec.structs.replace(scenario, num_workers=num_workers)
@@ -230,7 +244,6 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     published = each_round.footprint
     num_published = num_updates * each_round.num_published / num_workers
 
-    # A node forwards about as many updates as it receives. Only its download also includes the dataset.
     dataset = scenario.dataset
     traffic_bytes = round(each_round.num_received * published.update_bytes * (1 + PROTOCOL_OVERHEAD))
     data_traffic_bytes = 0
@@ -252,6 +265,19 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         backlog_bytes=backlog_bytes,
     )
 
+    delay = None
+    speedup = None
+    if aggregator is not None:
+        delay = estimate_delay(
+            preset,
+            aggregator,
+            num_guests=num_workers,
+            guest_mbit=scenario.mbit,
+            link=scenario.link,
+            tokens_per_s=speed.value,
+        )
+        speedup = estimate_speedup(num_workers, num_rounds, delay.total_s / timing.round_s)
+
     restore_bytes = published.estimate_restore_bytes(num_published, scenario.restore_gb)
     cache_bytes = 0 if dataset is None else dataset.cache_bytes
     follower = replace(published, state_bytes=None)
@@ -263,6 +289,7 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         restore_bytes=restore_bytes,
         update_bytes=update_bytes,
         traffic_bytes=traffic_bytes,
+        upload_bytes=round(each_round.upload_bytes),
         data_traffic_bytes=data_traffic_bytes,
         join_bytes=footprint.initial_bytes + backlog_bytes,
         budget_bytes=footprint.get_budget_bytes(keep_gb),
@@ -277,7 +304,23 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         timing=timing,
         aggregator=aggregator,
         num_waiting=num_waiting,
+        delay=delay,
+        speedup=speedup,
         inputs=(speed, token_size, *_list_dataset_inputs(dataset), *_list_other_inputs(scenario, update_bytes)),
+    )
+
+
+def _plan_aggregator(preset: Preset, scenario: Scenario, tokens_per_s: float) -> AggregatorPlan:
+    """Plan with the rounds that the run has after `init`, once the admin has named the further aggregators."""
+    min_round_s = choose_min_round_s(preset, scenario.link, scenario.num_workers)
+    default_round_s = compute_default_round_s(preset.family.num_parameters, scenario.num_aggregators, min_round_s)
+    return plan_aggregator(
+        preset,
+        scenario.num_aggregators,
+        set_round_s=preset.outer.round_s or default_round_s,
+        num_guests=scenario.num_workers,
+        tokens_per_s=tokens_per_s,
+        link=scenario.link,
     )
 
 
@@ -285,7 +328,7 @@ def _plan_guest_round(preset: Preset, aggregator: AggregatorPlan, *, num_guests:
     """Estimate a guest's round, in which it trains on as many tokens as it can and may."""
     aggregate = estimate_footprint(preset).as_aggregate(aggregator.num_aggregators)
     num_aggregates = min(aggregator.num_aggregators, num_guests)  # An aggregator without guests publishes nothing.
-    steps_s = aggregator.round_s - _estimate_copying_s(aggregate.num_parameters, num_aggregates)
+    steps_s = aggregator.round_s - _estimate_guest_copying_s(aggregate.num_parameters, num_aggregates)
     possible_tokens = math.ceil(steps_s * tokens_per_s)
     max_tokens = compute_max_update_tokens(
         aggregate.num_parameters,
@@ -294,9 +337,14 @@ def _plan_guest_round(preset: Preset, aggregator: AggregatorPlan, *, num_guests:
         round_tokens=preset.train.round_tokens,
     )
     num_tokens = min(possible_tokens, max_tokens)
-    round_s = aggregator.slowdown * aggregator.round_s
     return _Round(
-        num_tokens, aggregate, num_aggregates, num_aggregates, round_s, is_capped=num_tokens < possible_tokens
+        num_tokens,
+        aggregate,
+        num_published=num_aggregates,
+        num_received=num_aggregates,
+        upload_bytes=estimate_guest_traffic(aggregate.num_parameters, aggregator.num_aggregators).upload_bytes,
+        fixed_s=aggregator.slowdown * aggregator.round_s,
+        is_capped=num_tokens < possible_tokens,
     )
 
 
@@ -312,12 +360,8 @@ def _find_speed(preset: Preset, scenario: Scenario) -> Input:
     if scenario.tokens_per_s is not None:
         return Input("training speed", scenario.tokens_per_s, "tokens/s", "measured", "as given")
     num_parameters = preset.family.num_parameters
-    if num_parameters >= SMALL_MODEL_PARAMETERS:
-        device = "GPU"
-        flop_per_s = GPU_FLOP_PER_S
-    else:
-        device = "CPU"
-        flop_per_s = TYPICAL_CORES * CORE_FLOP_PER_S
+    flop_per_s = guess_flop_per_s(num_parameters)
+    device = "GPU" if flop_per_s == GPU_FLOP_PER_S else "CPU"
     note = f"a rule of thumb: 6 FLOP per parameter and token, on a {device} with {flop_per_s / 1e12:g} TFLOP/s"
     return Input("training speed", guess_tokens_per_s(num_parameters, flop_per_s), "tokens/s", "assumed", note)
 
@@ -353,7 +397,7 @@ def _estimate_timing(
     if each_round.fixed_s is not None:
         # A guest that cannot keep up with the aggregates pauses, and an empty cohort gives no aggregate.
         round_s = max(each_round.fixed_s, busy_s["network"], busy_s["merging"])
-        busy_s["training"] = steps_s + _estimate_copying_s(num_parameters, each_round.num_received)
+        busy_s["training"] = steps_s + _estimate_guest_copying_s(num_parameters, each_round.num_received)
     else:
         round_s = max(busy_s.values())
         large_swarm_round_s = _estimate_training_s(num_parameters, steps_s, math.inf)
@@ -380,7 +424,7 @@ def _estimate_timing(
         sealers_away_s=num_fitting_updates / each_round.num_published * round_s,
         duration_s=num_rounds * round_s,
         download_bytes_per_day=round((relaying_s + data_s) / round_s * link_bytes_per_s * DAY_S),
-        upload_bytes_per_day=round(relaying_s / round_s * link_bytes_per_s * DAY_S),
+        upload_bytes_per_day=round(each_round.upload_bytes / round_s * DAY_S),
     )
 
 
@@ -393,12 +437,16 @@ def _estimate_training_s(num_parameters: int, steps_s: float, num_received: floa
     """Add the waits for publishing and for applying the others' updates to the time of one round's steps."""
     num_rebases = min(num_received, steps_s / (REBASE_INTERVAL_S_PER_PARAMETER * num_parameters))
     publishing_s = num_parameters * PUBLISH_S_PER_PARAMETER
-    return steps_s + _estimate_copying_s(num_parameters, num_rebases) + max(0, publishing_s - MAX_LAG * steps_s)
+    copying_s = num_parameters * (ROUND_COPY_S_PER_PARAMETER + num_rebases * REBASE_COPY_S_PER_PARAMETER)
+    return steps_s + copying_s + max(0, publishing_s - MAX_LAG * steps_s)
 
 
-def _estimate_copying_s(num_parameters: int, num_rebases: float) -> float:
-    """Estimate how long a GPU waits in one round for copies to and from main memory."""
-    return num_parameters * (ROUND_COPY_S_PER_PARAMETER + num_rebases * REBASE_COPY_S_PER_PARAMETER)
+def _estimate_guest_copying_s(num_parameters: int, num_aggregators: int) -> float:
+    """Estimate how long a guest's GPU waits in one round. The guest saves no state.
+
+    Each fragment is read and written once for its signs, and written again for each aggregator's aggregate.
+    """
+    return num_parameters * (2 + num_aggregators) * REBASE_COPY_S_PER_PARAMETER
 
 
 def _list_dataset_inputs(dataset: DatasetEstimate | None) -> tuple[Input, ...]:

@@ -2,15 +2,17 @@
 
 A swarm's *speedup* is the time that one tuned worker needs to reach the swarm's loss, over the swarm's time. It is less
 than the number of workers, because workers that start a round from the same weights learn partly the same things.
-Nothing here predicts the speedup of a swarm that has not been measured.
+`estimate_speedup` interpolates between the measured swarms, and never goes beyond the best of them.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Literal
 
 import msgspec
+import numpy as np
 
 MIN_ROUNDS = 200
 MIN_ROUNDS_PER_WORKER = 3
@@ -40,10 +42,42 @@ MEASURED_SPEEDUPS = (
     Speedup("guest", 32, 240, "spiking", 14.5),
     Speedup("guest", 32, 240, "transformer", 12.0),
 )
-"""The guests' aggregates arrived a quarter of a round after their round had ended."""
+MEASURED_DELAY = 0.25
+"""The guests' aggregates arrived this many rounds after their updates."""
 
-LATE_SPEEDUP = Speedup("guest", 64, 20, "spiking", 3.0)
-"""Here they arrived after a whole round, as they would in a large swarm."""
+LATE_SPEEDUPS = (
+    Speedup("guest", 64, 20, "spiking", 3.0),
+    Speedup("guest", 32, 240, "spiking", 10.5),
+)
+LATE_DELAY = 1.0
+"""Two of those swarms, one for each length of a run, were also measured with this delay."""
+
+
+def estimate_speedup(num_guests: int, num_rounds: int, delay: float) -> float:
+    """Estimate the speedup that these guests would have with the small spiking model, at a `delay` in rounds."""
+    speedups = {late.num_rounds: _estimate_in_measured_run(late, num_guests, delay) for late in LATE_SPEEDUPS}
+    return _interpolate(speedups, num_rounds)
+
+
+def _estimate_in_measured_run(late: Speedup, num_guests: int, delay: float) -> float:
+    """Estimate the speedup in a run that is as long as that of `late`."""
+    speedups = {1: 1.0}
+    for result in MEASURED_SPEEDUPS:
+        if (result.worker, result.model, result.num_rounds) == (late.worker, late.model, late.num_rounds):
+            speedups[result.num_workers] = result.speedup
+    speedup = _interpolate(speedups, num_guests)
+
+    # A longer delay shrinks the gain over one worker, by the same factor for each further part of a round.
+    late_factor = (late.speedup - 1) / (speedups[late.num_workers] - 1)
+    lateness = max(0.0, delay - MEASURED_DELAY) / (LATE_DELAY - MEASURED_DELAY)
+    return 1 + (speedup - 1) * math.pow(late_factor, lateness)
+
+
+def _interpolate(speedups: Mapping[int, float], count: int) -> float:
+    """Interpolate on logarithmic scales. Beyond the measured counts, the nearest speedup holds."""
+    counts = sorted(speedups)
+    log_speedups = [math.log(speedups[known]) for known in counts]
+    return math.exp(np.interp(math.log(count), np.log(counts), log_speedups))
 
 
 def count_needed_rounds(num_workers: int) -> int:

@@ -8,8 +8,6 @@ from spikemesh.notices import Code, Notice
 from spikemesh.public.signs import Selection
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import (
-    TYPICAL_AGGREGATORS,
-    Footprint,
     describe_shortage,
     get_usable_bytes,
     read_footprint,
@@ -17,27 +15,20 @@ from spikemesh.run.costs.capacity import (
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
 
-SCRATCH_BYTES_PER_PARAMETER = 8 * 4
-"""Up to eight float32 vectors are on disk: the gradient, the remainder, and two for each of three trials."""
 
-NUM_STORED_COHORTS = 2
-"""While an aggregator closes one cohort, it collects the next."""
+def estimate_scratch_bytes(num_parameters: int, num_guests: int = MAX_AGGREGATE_ENTRIES) -> int:
+    """Estimate the peak size of an aggregator's temporary files.
 
-
-def estimate_scratch_bytes(
-    footprint: Footprint, cohort_updates: int = MAX_AGGREGATE_ENTRIES, num_aggregators: int = TYPICAL_AGGREGATORS
-) -> int:
-    """Estimate the peak size of an aggregator's temporary files, if each cohort has this many updates."""
-    vectors_bytes = SCRATCH_BYTES_PER_PARAMETER * footprint.num_parameters
-    update_bytes = Selection().count_bytes(footprint.num_parameters)
-    cohorts_bytes = NUM_STORED_COHORTS * cohort_updates * update_bytes
-    return vectors_bytes + cohorts_bytes + footprint.as_aggregate(num_aggregators).update_bytes
+    They hold only the updates that arrive for a later cohort. That is at most a round's updates of each guest.
+    """
+    return num_guests * Selection().count_bytes(num_parameters)
 
 
 def check_disk(folder: Path, genesis: Genesis, *, config: NodeConfig) -> Notice | None:
-    """Return a warning if the disk of the aggregator in `folder` could not hold full cohorts."""
+    """Return a warning if the disk of the aggregator in `folder` could not hold the updates of a full swarm."""
     footprint = read_footprint(genesis)
-    needed_bytes = footprint.estimate_folder_bytes(keep_gb=config.keep_gb) + estimate_scratch_bytes(footprint)
+    needed_bytes = footprint.estimate_folder_bytes(keep_gb=config.keep_gb)
+    needed_bytes += estimate_scratch_bytes(footprint.num_parameters)
     usable_bytes = get_usable_bytes(folder)
     if needed_bytes <= usable_bytes:
         return None

@@ -1,4 +1,4 @@
-"""The speeds of a node's connection, which the option `link` states."""
+"""The limits of an aggregator's connection, which the options `link` and `monthly-gb` state."""
 
 from __future__ import annotations
 
@@ -7,15 +7,29 @@ from typing import NamedTuple
 MIN_LINK_MBIT = 0.1
 MAX_LINK_MBIT = 1e6
 
+MIN_MONTHLY_GB = 20
+MAX_MONTHLY_GB = 1e9
+"""Gossip alone takes about half of the lowest limit."""
+
+DEFAULT_GUESTS = 50
+"""The guests that an organizer expects to train at once. Expecting more would slow a run on a slow link down."""
+
 
 class Link(NamedTuple):
-    """The speeds of a connection, in Mbit/s."""
+    """A connection's speeds in Mbit/s, and its monthly limit for both directions together, or 0 if it has none."""
 
     download_mbit: float
     upload_mbit: float
+    monthly_gb: float = 0.0
 
     def __str__(self) -> str:
         return f"{self.download_mbit:g}/{self.upload_mbit:g}"
+
+    def describe(self) -> str:
+        """Return all limits with their units."""
+        if self.monthly_gb:
+            return f"{self} Mbit/s and {self.monthly_gb:,.0f} GB a month"
+        return f"{self} Mbit/s"
 
 
 HOME_LINK = Link(100, 20)
@@ -29,6 +43,12 @@ def parse_link(text: str) -> Link:
         link = Link(float(download), float(upload))
     except ValueError:
         raise ValueError(f"expected the download and upload speeds in Mbit/s, such as {HOME_LINK}") from None
-    if not all(MIN_LINK_MBIT <= mbit <= MAX_LINK_MBIT for mbit in link):
+    if not all(MIN_LINK_MBIT <= mbit <= MAX_LINK_MBIT for mbit in (link.download_mbit, link.upload_mbit)):
         raise ValueError(f"expected speeds from {MIN_LINK_MBIT} to {MAX_LINK_MBIT:,.0f} Mbit/s")
     return link
+
+
+def check_monthly_gb(monthly_gb: float) -> None:
+    """Raise `ValueError` unless an aggregator can work within this limit."""
+    if monthly_gb and not MIN_MONTHLY_GB <= monthly_gb <= MAX_MONTHLY_GB:
+        raise ValueError(f"expected from {MIN_MONTHLY_GB} to {MAX_MONTHLY_GB:,.0f} GB, or 0 for no limit")

@@ -20,7 +20,7 @@ import tomli_w
 from msgspec import Meta, field
 
 from spikemesh.errors import DataError, StoreError, TransportError, advise_upgrade
-from spikemesh.run.config.link import FAST_LINK, HOME_LINK, Link, parse_link
+from spikemesh.run.config.link import FAST_LINK, HOME_LINK, Link, check_monthly_gb, parse_link
 from spikemesh.run.config.parsing import (
     check_bind,
     check_name,
@@ -89,6 +89,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     relay: Annotated[str, Meta(description="public (the default), none, or URLs separated by commas")] = ""
     max_mbit: Annotated[float, Meta(description="upload limit in Mbit/s; 0 is unlimited", ge=0)] = 0.0
     link: Annotated[str, Meta(description="an aggregator's Mbit/s; default: 100/20, more without relays")] = ""
+    monthly_gb: Annotated[float, Meta(description="an aggregator's GB per month, down and up; 0 is unlimited")] = 0.0
     name: Annotated[str, Meta(description="name that other volunteers see")] = ""
     keep_gb: Annotated[float, Meta(description="disk budget for updates, in GB", ge=0, le=MAX_KEEP_GB)] = 4.0
     restore_gb: Annotated[float, Meta(description="disk budget for restore points, in GB", ge=0, le=MAX_KEEP_GB)] = 6.0
@@ -117,13 +118,12 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
         return self.with_options({"bucket": ticket.buckets, "relay": own_relay or ticket.relays})
 
     def choose_link(self, *, has_relays: bool) -> Link:
-        """Return the speeds that an aggregator assumes. One without a relay is a server, or in its guests' network."""
+        """Return the limits that an aggregator assumes. One without a relay is a server, or in its guests' network."""
         link = HOME_LINK if has_relays else FAST_LINK
         if self.link:
             link = parse_link(self.link)
-        if self.max_mbit:
-            return Link(link.download_mbit, min(link.upload_mbit, self.max_mbit))
-        return link
+        upload_mbit = min(link.upload_mbit, self.max_mbit or link.upload_mbit)
+        return Link(link.download_mbit, upload_mbit, self.monthly_gb)
 
     def without_option(self, name: str) -> NodeConfig:
         """Return a copy with one option reset to its default.
@@ -202,6 +202,7 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "relay": check_relay,
     "max-mbit": check_max_mbit,
     "link": parse_link,
+    "monthly-gb": check_monthly_gb,
     "name": check_name,
     "tensorboard": _check_absolute,
 }

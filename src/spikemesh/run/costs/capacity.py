@@ -58,7 +58,7 @@ HOST_BYTES_PER_PARAMETER = 22
 MAX_HOST_BYTES = 220_000_000
 """The memory for merging and publishing updates stops growing here, because the accumulator is then kept on disk."""
 MIRROR_COPIES = 2
-"""A GPU worker has two copies in main memory: the weights being published, and the changes that the model lacks."""
+"""A member with a GPU has two copies in main memory: the weights being published, and the changes that it lacks."""
 
 TYPICAL_AGGREGATORS = 3
 """A new node does not know how many aggregators a public run has. That sets the size of an aggregate."""
@@ -133,8 +133,8 @@ def estimate_host_bytes(num_parameters: int, *, gpu_moment_bytes: int | None = N
 
     Args:
         num_parameters: The model's trainable parameters.
-        gpu_moment_bytes: For a worker with a GPU, the size of its inner optimizer's state. Such a worker keeps a mirror
-            of the weights in main memory, and copies that state there to save it.
+        gpu_moment_bytes: For a member with a GPU, the size of its inner optimizer's state. Such a member keeps a mirror
+            of the weights in main memory, and copies that state there to save it. A guest does neither.
     """
     merging_bytes = min(HOST_BYTES_PER_PARAMETER * num_parameters, MAX_HOST_BYTES)
     if gpu_moment_bytes is None:

@@ -2,7 +2,7 @@
 
 The sizes come from `capacity`. The traffic also depends on how fast the workers train and on how many there are, which
 a new node does not know. So the statement names the speed that it assumes, and gives a private run's traffic for each
-worker. In a public run, each aggregator publishes one aggregate per round, however many guests there are.
+worker. In a public run, a guest's traffic is the same however many guests there are.
 
 No figure depends on the budget, so the admin can extend a run without asking anybody (see `consent`).
 """
@@ -24,16 +24,16 @@ from spikemesh.run.costs.capacity import (
     read_update_settings,
 )
 from spikemesh.swarm.crdt import Roster
-from spikemesh.swarm.crdt.aggregates import compute_round_s
+from spikemesh.swarm.crdt.aggregates import (
+    DAYS_PER_MONTH,
+    GOSSIP_BYTES_PER_DAY,
+    PROTOCOL_OVERHEAD,
+    compute_round_s,
+    estimate_guest_traffic,
+)
 from spikemesh.utils.units import format_bytes, format_count, format_duration
 
 DAY_S = 86_400
-
-PROTOCOL_OVERHEAD = 0.1
-"""Packet headers, records and repeated downloads, as a fraction of the payload."""
-
-GOSSIP_BYTES_PER_DAY = 150_000_000
-"""What a node sends, and also receives, to compare its records with those of its peers. Measured among six nodes."""
 
 CONSENT_RATIO = 1.5
 """Decisions may raise a cost to this many times its estimate. With less, almost any change would pause all nodes."""
@@ -84,6 +84,16 @@ class Costs(NamedTuple):
     member_bytes: int
     data_bytes: int
 
+    @property
+    def monthly_bytes(self) -> int:
+        """Its traffic per month in both directions together, without the dataset."""
+        return DAYS_PER_MONTH * (self.download_bytes - self.data_bytes + self.upload_bytes)
+
+    @property
+    def monthly_data_bytes(self) -> int:
+        """What it downloads of the dataset per month."""
+        return DAYS_PER_MONTH * self.data_bytes
+
     def describe_excess(self, accepted: Costs) -> str:
         """Say which costs need the consent of a user who has accepted those others. Return "" if none does."""
         pairs = {
@@ -102,7 +112,7 @@ class Costs(NamedTuple):
 def estimate_costs(roster: Roster, config: NodeConfig, training: TrainingUsage | None) -> Costs:
     """Estimate the costs of a node with these options. Members are assumed to train as fast as it does.
 
-    A node sends as much as it receives, its own updates included. `training` is None if the node does not train.
+    A member sends as much as it receives, its own updates included. `training` is None if the node does not train.
     """
     genesis = roster.genesis
     footprint = read_footprint(genesis, None if training is None else training.state_bytes)
@@ -119,21 +129,23 @@ def estimate_costs(roster: Roster, config: NodeConfig, training: TrainingUsage |
         member_bytes = round(DAY_S * training.tokens_per_s / round_tokens * _estimate_update_bytes(roster))
         data_bytes = round((1 + PROTOCOL_OVERHEAD) * training.data_bytes_per_day)
 
+    download_bytes = GOSSIP_BYTES_PER_DAY + data_bytes
     upload_bytes = GOSSIP_BYTES_PER_DAY
     if genesis.is_public:
         num_aggregators = max(1, len(roster.sealers))
-        num_aggregates = num_aggregators * DAY_S / compute_round_s(roster)
-        upload_bytes += round(
-            (1 + PROTOCOL_OVERHEAD) * num_aggregates * footprint.as_aggregate(num_aggregators).update_bytes
-        )
+        traffic = estimate_guest_traffic(genesis.num_coordinates, num_aggregators, is_training=training is not None)
+        rounds_per_day = DAY_S / compute_round_s(roster)
+        download_bytes += round(rounds_per_day * traffic.download_bytes)
+        upload_bytes += round(rounds_per_day * traffic.upload_bytes)
     else:
+        download_bytes += member_bytes
         upload_bytes += member_bytes
     return Costs(
         disk_bytes=disk_bytes,
         memory_bytes=memory_bytes,
         gpu_bytes=0 if training is None else training.gpu_bytes,
         first_bytes=genesis.init_bytes + footprint.estimate_snapshot_bytes(),
-        download_bytes=upload_bytes + data_bytes,
+        download_bytes=download_bytes,
         upload_bytes=upload_bytes,
         member_bytes=member_bytes,
         data_bytes=data_bytes,
@@ -168,12 +180,17 @@ def describe_usage(folder: Path, roster: Roster, config: NodeConfig, training: T
         traffic.append(f"if {members} trains. Each adds {format_bytes(costs.member_bytes)} each way")
         traffic.append(f"this assumes {training.tokens_per_s:,.0f} tokens/s per worker, and faster ones need more")
 
+    monthly = f"about {format_bytes(costs.monthly_bytes)} in both directions together, including relaying"
+    if costs.data_bytes:
+        monthly += f", and {format_bytes(costs.monthly_data_bytes)} for the dataset"
+
     lines = [
         "this node will use:",
         f"  disk     up to {format_bytes(costs.disk_bytes)} in {folder}",
         f"  memory   {memory}",
         f"  traffic  about {format_bytes(costs.first_bytes)} for the model,",
         *(f"           {line}" for line in traffic),
+        f"  a month  {monthly}",
         f"the admin's changes can raise disk and traffic to {CONSENT_RATIO:g} times that. Beyond it, the node asks you",
         "to use less, see keep-gb, restore-gb, micro-batch and max-mbit in `spikemesh config --help`",
     ]

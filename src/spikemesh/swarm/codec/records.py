@@ -322,13 +322,14 @@ def _find_budget_problems(genesis: Genesis) -> Iterator[str]:
 def _find_round_problems(genesis: Genesis) -> Iterator[str]:
     max_fragments = min(MAX_FRAGMENTS, max(1, genesis.num_coordinates)) if genesis.is_public else 1
     yield from check_range("number of fragments", genesis.num_fragments, 1, max_fragments)
-    if genesis.round_s is None:
-        return
     shortest_s, longest_s = ROUND_S_RANGE
-    if not shortest_s <= genesis.round_s <= longest_s:
-        yield f"round_s must be in {shortest_s}..{longest_s}, got {genesis.round_s}"
-    if not genesis.is_public:
-        yield "only a public run can have round_s"
+    for name, seconds in (("round_s", genesis.round_s), ("min_round_s", genesis.min_round_s)):
+        if seconds is None or seconds is msgspec.UNSET:
+            continue
+        if not shortest_s <= seconds <= longest_s:
+            yield f"{name} must be in {shortest_s}..{longest_s}, got {seconds}"
+        if not genesis.is_public:
+            yield f"only a public run can have {name}"
 
 
 def _find_tensor_problems(spec: TensorSpec) -> Iterator[str]:

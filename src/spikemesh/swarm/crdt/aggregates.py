@@ -1,12 +1,13 @@
 """How large the aggregates of a public run are, and how often they are published.
 
-Both follow from the admin's decisions alone, so all nodes agree on them. Together they bound every node's traffic,
-whatever the number of guests.
+Both follow from the genesis and the admin's decisions alone, so all nodes agree on them. Together they bound a guest's
+traffic, whatever the number of guests.
 """
 
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 from spikemesh.swarm.crdt.roster import Roster
 from spikemesh.utils.coordinates import count_chunks
@@ -15,11 +16,29 @@ FRACTION_PER_ROUND = 0.45
 MIN_AGGREGATE_FRACTION = 0.15
 """The aggregators share that fraction of the parameters, but each aggregate changes at least this one."""
 
-DOWNLOAD_BYTES_PER_DAY = 24e9
-"""By default, all aggregates of a day together have this size. Each node downloads them."""
-
 GUEST_BYTES_PER_MONTH = 600e9
 """With default rounds, a guest that trains all month moves at most this much, in both directions and with relaying."""
+
+DAYS_PER_MONTH = 30
+MONTH_S = DAYS_PER_MONTH * 86_400
+
+RELAYED_COPIES = 1.15
+"""How often a guest uploads each aggregate on average. With less than one copy, the guests could not supply each other.
+
+The rest makes up for those whose uplink is too slow.
+"""
+
+SIGN_BYTES_PER_COORDINATE = 17 / 128
+"""A guest's update has one bit for each parameter, and one byte for the scale of each group of 128."""
+
+PROTOCOL_OVERHEAD = 0.1
+"""Packet headers, records and repeated downloads, as a fraction of the payload."""
+
+GOSSIP_BYTES_PER_DAY = 150_000_000
+"""What a node sends, and also receives, to compare its records with those of its peers. Measured among six nodes."""
+
+GOSSIP_BYTES_PER_MONTH = 2 * DAYS_PER_MONTH * GOSSIP_BYTES_PER_DAY
+"""The same in both directions together."""
 
 MIN_ROUND_S = 2.0
 """In a shorter round, the fixed costs of publishing an update would leave little time for training."""
@@ -30,6 +49,13 @@ DEFAULT_FRAGMENTS = 8
 MIN_FRAGMENT_COORDINATES = 1_000_000
 MIN_FRAGMENT_S = 2.0
 """Smaller or more frequent fragments would not come back sooner, because latency takes most of their time."""
+
+
+class Traffic(NamedTuple):
+    """What a node moves in one round, with the protocol's overhead but without gossip."""
+
+    download_bytes: float
+    upload_bytes: float
 
 
 def choose_num_fragments(num_coordinates: int, round_s: float | None = None) -> int:
@@ -53,17 +79,38 @@ def estimate_delta_bytes(num_coordinates: int, fraction: float) -> int:
     return table_bytes + math.ceil(num_coordinates * (fraction * value_bits + position_bits) / 8)
 
 
-def compute_default_round_s(num_coordinates: int, num_aggregators: int) -> float:
-    """Return the length of the guests' rounds, unless the run has set one. Each aggregator publishes once per round.
+def estimate_guest_traffic(num_coordinates: int, num_aggregators: int, *, is_training: bool = True) -> Traffic:
+    """Estimate a guest's traffic in a round, in which it receives the aggregates, relays them and sends its signs."""
+    aggregate_bytes = estimate_delta_bytes(num_coordinates, compute_aggregate_fraction(num_aggregators))
+    download_bytes = num_aggregators * aggregate_bytes
+    upload_bytes = RELAYED_COPIES * download_bytes
+    if is_training:
+        upload_bytes += SIGN_BYTES_PER_COORDINATE * num_coordinates
+    return Traffic((1 + PROTOCOL_OVERHEAD) * download_bytes, (1 + PROTOCOL_OVERHEAD) * upload_bytes)
 
-    Shorter rounds learn more, so this is the shortest length that the daily traffic permits. Guests must not influence
-    it, because it sets everybody's traffic.
+
+def compute_affordable_round_s(num_coordinates: int, num_aggregators: int) -> float:
+    """Return the shortest round with which a guest stays within `GUEST_BYTES_PER_MONTH`."""
+    round_bytes = sum(estimate_guest_traffic(num_coordinates, num_aggregators))
+    return MONTH_S * round_bytes / (GUEST_BYTES_PER_MONTH - GOSSIP_BYTES_PER_MONTH)
+
+
+def compute_default_round_s(num_coordinates: int, num_aggregators: int, min_round_s: float = MIN_ROUND_S) -> float:
+    """Return the length of the guests' rounds, unless the run has set one.
+
+    Shorter rounds learn more, so this is the shortest length that both sides can afford. Guests must not influence it,
+    because it sets everybody's traffic.
+
+    Args:
+        min_round_s: What the organizer's node needs, which the genesis states.
     """
-    round_bytes = num_aggregators * estimate_delta_bytes(num_coordinates, compute_aggregate_fraction(num_aggregators))
-    return max(MIN_ROUND_S, 86_400 * round_bytes / DOWNLOAD_BYTES_PER_DAY)
+    return max(min_round_s, compute_affordable_round_s(num_coordinates, num_aggregators))
 
 
 def compute_round_s(roster: Roster) -> float:
     """Return the length of the guests' rounds under these decisions."""
+    if roster.settings.round_s is not None:
+        return roster.settings.round_s
+    genesis = roster.genesis
     num_aggregators = max(1, len(roster.sealers))
-    return roster.settings.round_s or compute_default_round_s(roster.genesis.num_coordinates, num_aggregators)
+    return compute_default_round_s(genesis.num_coordinates, num_aggregators, genesis.min_round_s or MIN_ROUND_S)

@@ -100,6 +100,8 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         round_tokens: The number of tokens in one round of one member. It is None exactly if `budget_tokens` is.
         round_s: The length of the guests' rounds in a public run. None stands for a default, which depends on the size
             of the model and on the number of aggregators.
+        min_round_s: The least length of that default. It follows from the organizer's connection and from the guests
+            that they expect, which no other node knows. Only a run with default rounds has this field.
         num_fragments: The number of parts of the model that guests send, and aggregators publish, one after the other
             in each round. It is 1 in a private run.
         model: The model configuration.
@@ -129,6 +131,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     budget_tokens: int | None = None
     round_tokens: int | None = None
     round_s: float | None = None
+    min_round_s: float | msgspec.UnsetType = msgspec.UNSET
     num_fragments: int = 1
     model: dict[str, Scalar]
     model_files: bytes = b""

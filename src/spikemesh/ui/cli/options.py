@@ -54,6 +54,15 @@ ACCEPT_DATA_OPTION = typer.Option(
     "--accept-data", help="Use the dataset although it looks like a mistake, such as a list of URLs."
 )
 
+LINK_OPTION = typer.Option(
+    metavar="DOWN/UP", help="An aggregator's download and upload speeds in Mbit/s. Default: 100/20."
+)
+MONTHLY_GB_OPTION = typer.Option(
+    metavar="GB",
+    help="The most that an aggregator may move per month, in both directions together. Rounds become long enough for "
+    "the expected guests, and further guests wait. Default: no limit.",
+)
+
 FOLDER_ARGUMENT: Any = typer.Argument(
     metavar="FOLDER", help="The node's folder, created by `spikemesh init` or `spikemesh join`."
 )

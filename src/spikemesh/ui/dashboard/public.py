@@ -67,6 +67,8 @@ def render_public_page(folder: RunFolder, site: SiteConfig, ticket: str, *, is_r
     dataset = read_run_dataset(genesis, roster.settings)
     run_name = sanitize_line(genesis.name)
     workers, num_other_workers = list_credited(records)
+    costs = estimate_typical_costs(roster)
+    monthly_costs = {"monthly_bytes": costs.monthly_bytes, "monthly_data_bytes": costs.monthly_data_bytes}
     state: State = {
         "about": {**msgspec.structs.asdict(site.about), "contact_url": site.about.contact_url},
         "public": {
@@ -76,7 +78,7 @@ def render_public_page(folder: RunFolder, site: SiteConfig, ticket: str, *, is_r
             "num_parameters": genesis.num_coordinates,
             "dataset": sanitize_line(dataset.name, 200),
             "hub_repo": dataset.hub_repo,
-            "usage": estimate_typical_costs(roster)._asdict(),
+            "usage": costs._asdict() | monthly_costs,
             "consent_ratio": CONSENT_RATIO,
             "is_running": is_running,
             "num_tokens": records.num_tokens,

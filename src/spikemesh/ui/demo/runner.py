@@ -1,4 +1,4 @@
-"""The demo's main flow: create a public run with the default options, train it, and print the results.
+"""The demo's main flow: create a public run of the default preset, train it, and print the results.
 
 The demo's folder holds a folder and a log for each node, and the run's site.
 """
@@ -20,6 +20,7 @@ from spikemesh.models.generation import load_generator
 from spikemesh.models.loading import SavedModel
 from spikemesh.run.config.site_config import About, SiteConfig
 from spikemesh.run.folder import RunFolder
+from spikemesh.swarm.crdt.aggregates import MIN_ROUND_S
 from spikemesh.ui.dashboard import serve_dashboard
 from spikemesh.ui.demo.swarm import ORGANIZER, Outcome, train_swarm
 from spikemesh.ui.display.formatting import format_compact, format_percent, sanitize_text
@@ -64,7 +65,8 @@ def run_demo(folder: Path) -> None:
     organizer = RunFolder(folder / ORGANIZER)
     with show_progress() as progress:
         progress.begin("creating a public run", 0)
-        preset = load_preset(DEFAULT_PRESET)
+        # No byte leaves this machine, so the rounds need not spare anybody's monthly traffic.
+        preset = load_preset(DEFAULT_PRESET, {"outer.round_s": MIN_ROUND_S})
         create_run(organizer, data=None, name="demo", preset=preset, seed=0, public=True, progress=progress)
         site = create_site(organizer, Draft(SiteConfig(about=ABOUT), release=None, packages=NO_PACKAGES))
 

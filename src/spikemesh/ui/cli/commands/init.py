@@ -13,6 +13,7 @@ import typer
 
 from spikemesh.errors import require_extras
 from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides, with_budget
+from spikemesh.run.config.link import DEFAULT_GUESTS
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name, parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
@@ -23,6 +24,8 @@ from spikemesh.ui.cli.options import (
     DATA_FORMATS_HELP,
     EVAL_DATA_HELP,
     FAMILY_OPTION,
+    LINK_OPTION,
+    MONTHLY_GB_OPTION,
     PRESET_HELP,
     RELAY_HELP,
     SET_OPTION,
@@ -33,7 +36,7 @@ from spikemesh.ui.cli.options import (
 from spikemesh.ui.cli.render.node import describe_ticket
 from spikemesh.ui.cli.render.text import escape_name, format_model_size, print_line
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.units import format_tokens, quote_path
+from spikemesh.utils.units import format_bytes, format_count, format_duration, format_tokens, quote_path
 
 if TYPE_CHECKING:
     from spikemesh.lm.create import TokenizerFit
@@ -113,6 +116,17 @@ def init(
             "A private run needs an invite. Default: private, or the same as the run of --from.",
         ),
     ] = None,
+    guests: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="How many guests you expect to train at once. Rounds become long enough for your node to carry them. "
+            f"Default: {DEFAULT_GUESTS}.",
+        ),
+    ] = None,
+    link: Annotated[str | None, LINK_OPTION] = None,
+    monthly_gb: Annotated[float | None, MONTHLY_GB_OPTION] = None,
     eval_data: Annotated[str | None, typer.Option(metavar="DATASET", help=EVAL_DATA_HELP)] = None,
 ) -> None:
     """Create a new training run.
@@ -136,6 +150,7 @@ def init(
       spikemesh init my-run --data ./books
       spikemesh init my-run --data hf:HuggingFaceFW/fineweb-edu:sample-10BT --tokens 1B
       spikemesh init my-run --preset nano --set model.d_model=256
+      spikemesh init my-run --public --preset 1b --guests 100 --link 250/40 --monthly-gb 2000
       spikemesh init --show nano > my-preset.toml
     """
     with usage_errors("--set"):
@@ -183,6 +198,9 @@ def init(
         buckets=parse_bucket_urls(bucket),
         relay=parse_relays(relay),
         public=public,
+        guests=guests,
+        link=link,
+        monthly_gb=monthly_gb,
     )
     if source is not None and is_attached_source(source):
         unused = ["data", "column", "preset", "assignments", "tokens", "eval_data"]
@@ -218,6 +236,7 @@ def init(
             draft = replace(draft, packages=NO_PACKAGES)  # Any package of the old site has other code for the model.
         path = create_site(run, draft)
         print_gaps(run, draft, path)
+        _print_rounds(run)
         _print_public_steps(run, path)
 
 
@@ -257,6 +276,25 @@ def _print_summary(run: RunFolder) -> None:
         print(f"the workers will together train on {budget} tokens. To change that: {command}")
     print(f"the admin key is {escape_name(get_admin_key_path(genesis.admin))}")
     print("back it up and keep it secret: whoever has it controls the run, and it cannot be replaced")
+
+
+def _print_rounds(run: RunFolder) -> None:
+    """Say how long a public run's rounds are, and what that means for the organizer and for a guest."""
+    from spikemesh.lm.plan.usage import estimate_typical_costs
+    from spikemesh.public.aggregator.traffic import AggregatorTraffic
+    from spikemesh.swarm.crdt import Roster
+    from spikemesh.swarm.crdt.aggregates import compute_round_s
+
+    genesis = run.read_genesis()
+    config = run.read_config()
+    roster = Roster.initial(genesis, run.read_run_id())
+    round_s = compute_round_s(roster)
+    link = config.choose_link(has_relays=config.relay != "none")
+    traffic = AggregatorTraffic(num_coordinates=genesis.num_coordinates, num_aggregators=1, round_s=round_s)
+    slots = format_count(traffic.count_slots(link), "guest")
+    print(f"a round lasts {format_duration(round_s)}, and your node has slots for {slots} at {link.describe()}")
+    monthly = format_bytes(estimate_typical_costs(roster).monthly_bytes)
+    print(f"a guest who trains all month moves about {monthly}, besides the dataset")
 
 
 def _print_public_steps(run: RunFolder, site_path: Path) -> None:

@@ -17,15 +17,19 @@ import msgspec
 import typer
 
 from spikemesh.errors import require_extras
-from spikemesh.lm.plan.speedups import LATE_SPEEDUP, MEASURED_MODELS, MEASURED_SPEEDUPS
+from spikemesh.lm.plan.speedups import LATE_DELAY, LATE_SPEEDUPS, MEASURED_DELAY, MEASURED_MODELS, MEASURED_SPEEDUPS
 from spikemesh.lm.presets import DEFAULT_PRESET, Preset, parse_overrides, with_budget
+from spikemesh.run.config.link import DEFAULT_GUESTS
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import parse_tokens
+from spikemesh.swarm.crdt.aggregates import GOSSIP_BYTES_PER_MONTH, MONTH_S
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import (
     COLUMN_HELP,
     FAMILY_OPTION,
     JSON_OPTION,
+    LINK_OPTION,
+    MONTHLY_GB_OPTION,
     PRESET_HELP,
     SET_OPTION,
     complete_preset,
@@ -44,6 +48,11 @@ if TYPE_CHECKING:
 SHORT_RUN_S = 3600.0
 """A public run that ends sooner is over before most of its guests have installed and downloaded everything."""
 
+DEFAULT_MEMBERS = 10
+MEMBER_MBIT = 50.0
+GUEST_MBIT = 10.0
+"""Guests are at home, where the upload is slow. This is the median of the simulated ones."""
+
 _number_option = partial(typer.Option, min=1e-6, max=1e9)
 
 
@@ -54,7 +63,16 @@ def plan(
         str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.", autocompletion=complete_preset)
     ] = None,
     assignments: Annotated[list[str] | None, SET_OPTION] = None,
-    workers: Annotated[int, typer.Option(min=1, max=10**9, help="Number of workers.")] = 10,
+    workers: Annotated[
+        int | None,
+        typer.Option(
+            "--workers",
+            "--guests",
+            min=1,
+            max=10**9,
+            help=f"Number of workers online at once. Default: {DEFAULT_MEMBERS}, or {DEFAULT_GUESTS} with --public.",
+        ),
+    ] = None,
     public: Annotated[
         bool,
         typer.Option(
@@ -64,14 +82,15 @@ def plan(
     aggregators: Annotated[
         int | None, typer.Option(min=1, max=1000, help="Number of aggregators of a public run. Default: 1.")
     ] = None,
-    link: Annotated[
-        str | None,
-        typer.Option(metavar="DOWN/UP", help="An aggregator's download and upload speeds in Mbit/s. Default: 100/20."),
-    ] = None,
+    link: Annotated[str | None, LINK_OPTION] = None,
+    monthly_gb: Annotated[float | None, MONTHLY_GB_OPTION] = None,
     mbit: Annotated[
-        float,
-        _number_option(help="Speed of a worker's connection in Mbit/s. Give the slower direction, usually upload."),
-    ] = 50,
+        float | None,
+        _number_option(
+            help="Speed of a worker's connection in Mbit/s. Give the slower direction, usually upload. "
+            f"Default: {MEMBER_MBIT:g}, or {GUEST_MBIT:g} with --public."
+        ),
+    ] = None,
     tokens: Annotated[
         str | None,
         typer.Option(
@@ -99,30 +118,39 @@ def plan(
     """Estimate a run's model size, memory, disk, traffic, rounds and duration.
 
     The command names the run's bottleneck, and says where each input comes from. It cannot predict the loss. It quotes
-    the speedups that were measured with small models, and warns if the budget has too few rounds for the workers.
+    the speedups that were measured with small models, and warns if the budget has too few rounds for the workers. For a
+    public run, it also estimates how late the guests' work comes back to them, and what that does to the speedup.
 
     \b
     Examples:
       spikemesh plan --preset 25m
       spikemesh plan --model hf:HuggingFaceTB/SmolLM2-135M
       spikemesh plan --preset 10b --workers 50 --mbit 50 --tokens 25B --data-gb 500
-      spikemesh plan --preset 1b --workers 50 --public --link 100/20
+      spikemesh plan --preset 1b --public --guests 50 --link 100/20 --monthly-gb 1000
       spikemesh plan --preset 1b --data hf:HuggingFaceFW/fineweb-edu:sample-100BT
       spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
     """
     from spikemesh.lm.create import check_round_length
     from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
     from spikemesh.lm.dataset_review import review_dataset
+    from spikemesh.lm.plan.aggregator import NoSlots
     from spikemesh.lm.plan.planner import Scenario, plan_run
     from spikemesh.lm.plan.rules_of_thumb import estimate_bytes_per_token
     from spikemesh.models.new_run import choose_model, refuse_unused_overrides
     from spikemesh.models.spiking.family import SpikingFamily
     from spikemesh.models.spiking.size import estimate_spiking_size
-    from spikemesh.run.config.link import HOME_LINK, parse_link
-    from spikemesh.ui.cli.render.public_plan import iter_aggregator_rows, iter_capacity_rows, iter_public_advice
+    from spikemesh.run.config.link import HOME_LINK, check_monthly_gb, parse_link
+    from spikemesh.ui.cli.render.public_plan import (
+        iter_aggregator_rows,
+        iter_capacity_rows,
+        iter_public_advice,
+        iter_round_rows,
+    )
 
     if not public:
-        refuse_options(context, ["aggregators", "link"], "applies only to a public run (--public)")
+        refuse_options(context, ["aggregators", "link", "monthly_gb"], "applies only to a public run (--public)")
+    workers = workers or (DEFAULT_GUESTS if public else DEFAULT_MEMBERS)
+    mbit = mbit or (GUEST_MBIT if public else MEMBER_MBIT)
     if data:
         refuse_options(context, ["data_gb"], "has no effect with --data, which is measured")
     else:
@@ -143,6 +171,10 @@ def plan(
         check_round_length(configs, public=public)
     with usage_errors("--link"):
         aggregator_link = HOME_LINK if link is None else parse_link(link)
+    if monthly_gb is not None:
+        with usage_errors("--monthly-gb"):
+            check_monthly_gb(monthly_gb)
+        aggregator_link = aggregator_link._replace(monthly_gb=monthly_gb)
 
     dataset = None
     if data_gb is not None:
@@ -168,7 +200,10 @@ def plan(
         num_aggregators=aggregators or 1,
         link=aggregator_link,
     )
-    result = plan_run(configs, scenario)
+    try:
+        result = plan_run(configs, scenario)
+    except NoSlots as error:
+        raise typer.BadParameter(str(error), param_hint="--monthly-gb") from error
     spiking = estimate_spiking_size(configs.model) if is_spiking else None
     if as_json:
         further = {"spiking": spiking, "measured_speedups": MEASURED_SPEEDUPS}
@@ -179,6 +214,7 @@ def plan(
     print(f"{name}: {size}, {format_count(workers, 'guest' if public else 'worker')} at {mbit:g} Mbit/s")
     public_sections = {}
     if public:
+        public_sections["Rounds"] = iter_round_rows(configs, result)
         public_sections["Capacity"] = iter_capacity_rows(configs, result)
         public_sections["Each aggregator"] = iter_aggregator_rows(result)
     sections = {
@@ -192,7 +228,7 @@ def plan(
     for title, rows in sections.items():
         print(f"\n{title}")
         for label, text in rows:
-            print(f"  {label:<22}{text}")
+            print(f"  {label:<25}{text}")
     timing = result.timing
     if tokens_per_s is None:
         options = format_model_options(model, preset, assignments or ())
@@ -287,7 +323,7 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     if plan.aggregator is None:
         yield "traffic per round", f"{traffic} down and on average as much up ({update} per update)"
     else:
-        upload = f"up to as much up, including its update of {update}"
+        upload = f"{format_bytes(plan.upload_bytes)} up, for relaying and for its update of {update}"
         yield "traffic per round", f"{traffic} of aggregates down, and {upload}"
     if dataset is None:
         yield "  dataset", "not included, and neither is its cache. Pass --data or --data-gb"
@@ -296,6 +332,12 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     down = format_bytes(plan.timing.download_bytes_per_day)
     up = format_bytes(plan.timing.upload_bytes_per_day)
     yield "traffic per day", f"{down} down, {up} up"
+    if plan.aggregator is not None:
+        rounds_per_month = MONTH_S / plan.timing.round_s
+        monthly_bytes = rounds_per_month * (plan.traffic_bytes + plan.upload_bytes) + GOSSIP_BYTES_PER_MONTH
+        yield "traffic per month", f"{format_bytes(monthly_bytes)} in both directions together, including gossip"
+        if dataset is not None:
+            yield "  dataset", f"{format_bytes(rounds_per_month * plan.data_traffic_bytes)} more"
     yield "download to join", f"{format_bytes(plan.join_bytes)} at the end of the run"
 
 
@@ -346,9 +388,13 @@ def _iter_speedup_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
         num_workers, worker, num_rounds = swarm
         speedups = ", ".join(f"{result.speedup:.1f} ({result.model})" for result in results)
         yield f"  {format_count(num_workers, worker)}", f"in {num_rounds} rounds: {speedups}"
-    late = f"{LATE_SPEEDUP.num_workers} guests in {LATE_SPEEDUP.num_rounds} rounds: {LATE_SPEEDUP.speedup:.1f}"
-    yield "  with late aggregates", f"{late}, if aggregates take a whole round to arrive, as in a large swarm"
-    yield "source", f"{MEASURED_MODELS}, so they are no prediction for this run"
+    late = ", ".join(
+        f"{result.speedup:.1f} ({result.num_workers} guests in {result.num_rounds} rounds)" for result in LATE_SPEEDUPS
+    )
+    yield "  with a longer delay", f"{late}, at {LATE_DELAY:.2f} rounds instead of {MEASURED_DELAY:.2f}"
+    if plan.speedup is not None:
+        yield "these guests", f"about {plan.speedup:.1f} with such a model, at their delay and number of rounds"
+    yield "source", f"{MEASURED_MODELS}. A larger one may differ"
     most_workers = max(result.num_workers for result in MEASURED_SPEEDUPS)
     if plan.scenario.num_workers > most_workers:
         yield "", f"Nobody has measured whether more than {most_workers} workers learn any faster."

@@ -175,6 +175,8 @@ function showUsage() {
     ["Disk", formatBytes(usage.disk_bytes), "at most, besides the program"],
     ["Download", formatBytes(usage.download_bytes), `per day, and ${formatBytes(usage.first_bytes)} to start`],
     ["Upload", formatBytes(usage.upload_bytes), "per day, including your own updates"],
+    ["Traffic", formatBytes(usage.monthly_bytes), "per month, in both directions and without the dataset"],
+    usage.monthly_data_bytes && ["Dataset", formatBytes(usage.monthly_data_bytes), "more per month"],
   ]);
 }
 
