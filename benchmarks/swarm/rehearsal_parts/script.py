@@ -112,16 +112,16 @@ class Rehearsal:
         world = self._world
         budget = round(FIRST_BUDGET_SHARE * self._plan.num_tokens)
         data = " ".join(f"--data {url}" for url in world.data_server.urls)
-        run = f"--public --preset {self._plan.preset} --tokens {budget}"
+        run = f"--public --preset {self._plan.preset} --tokens {budget} --guests {len(world.guests)} --link 100/20"
         wheels = "" if self._host is None else f"--wheels {self._host.folder / RELEASE}"
-        world.organizer.run(f"spikemesh plan {run} --workers {len(world.guests)} --link 100/20")
+        world.organizer.run(f"spikemesh plan {run}")
         world.organizer.run(f"spikemesh init runs/open {run} {data} --name Stories")
         world.organizer.run(
             "spikemesh site runs/open --organizer Ada --contact ada@example.org "
             f"--license Apache-2.0 --purpose Rehearsing --source-url https://example.org/code {wheels}"
         )
         self._upload_site()
-        world.organizer.start_node("spikemesh join runs/open --link 100/20")
+        world.organizer.start_node("spikemesh join runs/open")
         world.wait_for(world.organizer, "is an aggregator", lambda stats: stats.aggregator)
 
     def _install(self) -> None:

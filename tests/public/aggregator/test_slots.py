@@ -32,7 +32,7 @@ FLOOD = KEYS[100:]
 
 
 def make_slots(established: Collection[bytes] = WORKERS) -> Slots:
-    return Slots(HOME_LINK, TRAFFIC, bytes(32), established.__contains__)
+    return Slots(Link(25, 20), TRAFFIC, bytes(32), established.__contains__)
 
 
 def play(

@@ -15,12 +15,23 @@ from spikemesh.lm.presets import Preset
 from spikemesh.public.aggregator.traffic import AggregatorTraffic
 from spikemesh.public.limits import CLOSING_SHARE
 from spikemesh.run.config.link import Link
+from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.swarm.codec.records import ROUND_S_RANGE
 from spikemesh.swarm.crdt.aggregates import MIN_ROUND_S
 from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
 
 FLOOR_S = 30.0
 """Even a tiny update takes seconds to come back. In shorter rounds that would be a long delay, at more traffic."""
+
+
+def choose_founder_link(config: NodeConfig) -> Link:
+    """Return the limits that a run's first node will assume with these options."""
+    return config.choose_link(has_relays=config.relay != "none")
+
+
+def count_founder_slots(num_parameters: int, round_s: float, link: Link) -> int:
+    """Return the slots of a run's first node, while it is the only aggregator."""
+    return AggregatorTraffic(num_coordinates=num_parameters, num_aggregators=1, round_s=round_s).count_slots(link)
 
 
 def list_min_rounds_s(preset: Preset, link: Link, num_guests: int) -> dict[str, float]:

@@ -20,7 +20,6 @@ from spikemesh.models.generation import load_generator
 from spikemesh.models.loading import SavedModel
 from spikemesh.run.config.site_config import About, SiteConfig
 from spikemesh.run.folder import RunFolder
-from spikemesh.swarm.crdt.aggregates import MIN_ROUND_S
 from spikemesh.ui.dashboard import serve_dashboard
 from spikemesh.ui.demo.swarm import ORGANIZER, Outcome, train_swarm
 from spikemesh.ui.display.formatting import format_compact, format_percent, sanitize_text
@@ -30,6 +29,9 @@ from spikemesh.ui.site.packages import NO_PACKAGES
 from spikemesh.utils.files.os_errors import check_can_make_folder
 from spikemesh.utils.system.process import treat_termination_as_interrupt
 from spikemesh.utils.units import format_duration, quote_path
+
+ROUND_S = 2.0
+"""No byte leaves this machine, so the rounds need not spare anybody's monthly traffic."""
 
 ABOUT = About(organizer="You", purpose="Teach a small model to write Python.")
 
@@ -65,8 +67,7 @@ def run_demo(folder: Path) -> None:
     organizer = RunFolder(folder / ORGANIZER)
     with show_progress() as progress:
         progress.begin("creating a public run", 0)
-        # No byte leaves this machine, so the rounds need not spare anybody's monthly traffic.
-        preset = load_preset(DEFAULT_PRESET, {"outer.round_s": MIN_ROUND_S})
+        preset = load_preset(DEFAULT_PRESET, {"outer.round_s": ROUND_S})
         create_run(organizer, data=None, name="demo", preset=preset, seed=0, public=True, progress=progress)
         site = create_site(organizer, Draft(SiteConfig(about=ABOUT), release=None, packages=NO_PACKAGES))
 

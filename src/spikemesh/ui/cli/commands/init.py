@@ -280,18 +280,16 @@ def _print_summary(run: RunFolder) -> None:
 
 def _print_rounds(run: RunFolder) -> None:
     """Say how long a public run's rounds are, and what that means for the organizer and for a guest."""
+    from spikemesh.lm.plan.default_round import choose_founder_link, count_founder_slots
     from spikemesh.lm.plan.usage import estimate_typical_costs
-    from spikemesh.public.aggregator.traffic import AggregatorTraffic
     from spikemesh.swarm.crdt import Roster
     from spikemesh.swarm.crdt.aggregates import compute_round_s
 
     genesis = run.read_genesis()
-    config = run.read_config()
     roster = Roster.initial(genesis, run.read_run_id())
     round_s = compute_round_s(roster)
-    link = config.choose_link(has_relays=config.relay != "none")
-    traffic = AggregatorTraffic(num_coordinates=genesis.num_coordinates, num_aggregators=1, round_s=round_s)
-    slots = format_count(traffic.count_slots(link), "guest")
+    link = choose_founder_link(run.read_config())
+    slots = format_count(count_founder_slots(genesis.num_coordinates, round_s, link), "guest")
     print(f"a round lasts {format_duration(round_s)}, and your node has slots for {slots} at {link.describe()}")
     monthly = format_bytes(estimate_typical_costs(roster).monthly_bytes)
     print(f"a guest who trains all month moves about {monthly}, besides the dataset")
