@@ -13,7 +13,7 @@ from benchmarks.swarm.rehearsal_parts.guide import require_in_guide
         "spikemesh join",
         "spikemesh join TICKET --allow-private-addresses",
         "spikemesh admin ban runs/open 3fa85c01d2 --yes",
-        "spikemesh join runs/a --bind 0.0.0.0:1 --link 1/1",
+        "spikemesh join runs/a --bind 0.0.0.0:1",
     ],
 )
 def test_command_of_a_guide_may_have_other_values(line: str) -> None:

@@ -156,6 +156,16 @@ def test_old_page_claims_neither_activity_nor_an_end(page: Page, folder: RunFold
     assert page.is_hidden("#join")
 
 
+def test_page_states_the_monthly_traffic_apart_from_that_of_the_dataset(page: Page, folder: RunFolder) -> None:
+    state = parse_state(render(folder))
+    usage = state["public"]["usage"]
+    daily_bytes = usage["download_bytes"] + usage["upload_bytes"]
+    assert usage["monthly_bytes"] + usage["monthly_data_bytes"] == 30 * daily_bytes
+    show_state(page, state, usage=usage | {"monthly_bytes": 600e9, "monthly_data_bytes": 70e9})
+    assert "600 GB" in get_fact(page, "Traffic").inner_text()
+    assert "70" in get_fact(page, "Dataset's traffic").inner_text()
+
+
 def test_page_follows_steering(folder: RunFolder, text: Path) -> None:
     first = parse_state(render(folder))
     run = spikemesh.open(folder.path)

@@ -176,7 +176,7 @@ function showUsage() {
     ["Download", formatBytes(usage.download_bytes), `per day, and ${formatBytes(usage.first_bytes)} to start`],
     ["Upload", formatBytes(usage.upload_bytes), "per day, including your own updates"],
     ["Traffic", formatBytes(usage.monthly_bytes), "per month, in both directions and without the dataset"],
-    usage.monthly_data_bytes && ["Dataset", formatBytes(usage.monthly_data_bytes), "more per month"],
+    usage.monthly_data_bytes && ["Dataset's traffic", formatBytes(usage.monthly_data_bytes), "more per month"],
   ]);
 }
 
