@@ -19,7 +19,6 @@ from spikemesh.errors import MissingPackage, ModelMismatch
 from spikemesh.lm.data import Corpus, Text, TokenizedText, take_spaced_pieces
 from spikemesh.lm.dataset_setup import NewDataset, make_run_dataset
 from spikemesh.lm.family import Family
-from spikemesh.lm.plan.default_round import choose_founder_link, choose_min_round_s
 from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.reference import compute_reference_losses
@@ -265,6 +264,9 @@ def _describe_run(preset: Preset, dataset: NewDataset) -> dict[str, Any]:
 
 
 def _describe_guests_rounds(preset: Preset, node_options: Mapping[str, object], num_guests: int) -> dict[str, Any]:
+    # This imports the package `public`, which a private run does without.
+    from spikemesh.lm.plan.default_round import choose_founder_link, choose_min_round_s
+
     if preset.outer.round_s:
         return {"round_s": preset.outer.round_s}
     link = choose_founder_link(NodeConfig().with_options(node_options))
