@@ -264,13 +264,17 @@ def _describe_run(preset: Preset, dataset: NewDataset) -> dict[str, Any]:
 
 
 def _describe_guests_rounds(preset: Preset, node_options: Mapping[str, object], num_guests: int) -> dict[str, Any]:
-    # This imports the package `public`, which a private run does without.
+    # These import the package `public`, which a private run does without.
+    from spikemesh.lm.plan.aggregator import count_fragments
     from spikemesh.lm.plan.default_round import choose_founder_link, choose_min_round_s
 
+    description: dict[str, Any] = {"num_fragments": count_fragments(preset)}
     if preset.outer.round_s:
-        return {"round_s": preset.outer.round_s}
-    link = choose_founder_link(NodeConfig().with_options(node_options))
-    return {"min_round_s": choose_min_round_s(preset, link, num_guests)}
+        description["round_s"] = preset.outer.round_s
+    else:
+        link = choose_founder_link(NodeConfig().with_options(node_options))
+        description["min_round_s"] = choose_min_round_s(preset, link, num_guests)
+    return description
 
 
 def write_weights_blob(store: Store, family: Family, tensors: NamedTensors, progress: Progress = SILENT) -> bytes:

@@ -101,7 +101,7 @@ def describe_aggregator(aggregator: Aggregator, node: Node) -> AggregatorStatist
     statistics = AggregatorStatistics(
         num_guests=len(guests),
         num_established=sum(entry.is_established for key, entry in guests.items() if key not in records.roster.banned),
-        link=str(aggregator.queue.slots.link),
+        link=aggregator.queue.slots.link.describe(),
         num_slots=aggregator.queue.slots.capacity,
         num_taken_slots=len(aggregator.queue.slots.holders),
         num_waiting=aggregator.queue.slots.num_waiting,
@@ -146,9 +146,10 @@ def iter_aggregator_problems(aggregator: AggregatorStatistics) -> Iterator[Notic
     if aggregator.num_waiting and aggregator.num_taken_slots >= aggregator.num_slots:
         yield Notice.info(
             Code.GUESTS_WAITING,
-            f"guests are waiting, because a connection of {aggregator.link} Mbit/s carries only {aggregator.num_slots}",
-            hint="If yours is faster, start this node with --link DOWN/UP, and check --max-mbit. Longer rounds or "
-            "another aggregator also add slots. With the run's options, `spikemesh plan --public` says how many.",
+            f"guests are waiting, because a connection of {aggregator.link} carries only {aggregator.num_slots}",
+            hint="If yours is faster, start this node with --link DOWN/UP, and check max-mbit and monthly-gb. "
+            "Longer rounds or another aggregator also add slots. With the run's options, `spikemesh plan --public` "
+            "says how many.",
             num_slots=aggregator.num_slots,
         )
     if aggregator.is_much_unused and aggregator.main_reason != "new key limit":  # That limit ends by itself.

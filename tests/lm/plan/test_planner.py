@@ -319,10 +319,10 @@ def test_an_aggregators_costs_are_near_those_that_were_measured() -> None:
     whole_model = plan("10b", {**SHORT_ROUNDS, "outer.fragments": 1}, is_public=True, num_aggregators=3)
     assert whole_model.aggregator.time_share == pytest.approx(0.212, rel=0.15)
     assert estimate_host_s(1, 1, 0) == pytest.approx(91e-9, rel=0.15)
-    # That aggregator had the remainder, the gradient and its cohorts on disk.
+    # That aggregator had the remainder, the gradient, its trials and its cohorts on disk.
     preset = load_preset("10b")
     memory_bytes = FOLLOWER_PROCESS_BYTES + estimate_aggregation_memory_bytes(preset, cohort_updates=0)
-    assert memory_bytes - 8 * preset.family.num_parameters == pytest.approx(845e6, rel=0.15)
+    assert memory_bytes - 4 * (2 + 6 / 8) * preset.family.num_parameters == pytest.approx(845e6, rel=0.15)
 
 
 def test_command_plans_a_public_run(run: Run) -> None:

@@ -46,7 +46,7 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
     roster = SimpleNamespace(genesis=genesis, settings=settings, sealers=range(TYPICAL_AGGREGATORS))
     config = NodeConfig()
     device = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=True)
-    usage = estimate_usage(preset.family, preset.train, device, DATASET, num_threads=0, is_guest=is_public)
+    usage = estimate_usage(preset.family, preset.train, device, DATASET, num_threads=0, has_mirror=not is_public)
     notice = describe_usage(Path("node"), roster, config, usage)
     scenario = Scenario(
         num_workers=num_workers,

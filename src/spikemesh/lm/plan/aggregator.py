@@ -14,7 +14,7 @@ import msgspec
 
 from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset
-from spikemesh.lm.train.config import MIN_SCREENING_SEQUENCES, DevicePlan
+from spikemesh.lm.train.config import DevicePlan
 from spikemesh.lm.train.memory import PROCESS_BYTES, estimate_scoring_bytes, estimate_screening_bytes
 from spikemesh.public.aggregator.disk import estimate_scratch_bytes
 from spikemesh.public.aggregator.traffic import AggregatorTraffic
@@ -35,13 +35,13 @@ MATRIX_COPIES = 5
 HELD_VECTORS = 2
 HELD_COHORTS = 2
 """Main memory holds the remainder and the average gradient, and one cohort that closes while the next one fills."""
+TRIAL_VECTORS = 6
+"""A trial of a fragment's aggregate has a step, a change and a remainder. The search for culprits has two at once."""
 
 COPY_BYTES_PER_S = 2e9
 """The speed at which weights and gradients move between main memory and a GPU, one tile at a time."""
 NUM_TEST_PASSES = 3
 """The loss test of a cohort loads three versions of its fragment, and computes the loss of each."""
-FRAGMENT_SAMPLE_SHARE = 1 / 4
-"""With several fragments, the sample for that test is this much smaller than the one for the gradient."""
 FORWARD_SHARE = 1 / 3
 """The time of a forward pass, relative to that of a training step."""
 
@@ -162,8 +162,9 @@ def estimate_aggregation_memory_bytes(preset: Preset, cohort_updates: int) -> in
     """Estimate the additional main memory for combining cohorts of this many updates."""
     num_parameters = preset.family.num_parameters
     largest_matrix = max(math.prod(spec.shape[-2:]) for spec in preset.family.tensors)
-    num_values = HELD_VECTORS * num_parameters + MATRIX_COPIES * largest_matrix
-    cohort_bytes = cohort_updates * Selection().count_bytes(num_parameters // count_fragments(preset))
+    fragment_size = num_parameters // count_fragments(preset)
+    num_values = HELD_VECTORS * num_parameters + TRIAL_VECTORS * fragment_size + MATRIX_COPIES * largest_matrix
+    cohort_bytes = cohort_updates * Selection().count_bytes(fragment_size)
     return estimate_host_bytes(num_parameters) + WEIGHT_BYTES * num_values + HELD_COHORTS * cohort_bytes
 
 
@@ -188,9 +189,7 @@ def estimate_gradient_s(preset: Preset, tokens_per_s: float) -> float:
 def estimate_loss_test_s(preset: Preset, tokens_per_s: float) -> float:
     """Estimate the time for the loss test of one cohort, including the copies of its fragment to the device."""
     num_fragments = count_fragments(preset)
-    num_sequences = preset.train.count_screening_sequences(on_cpu=False)
-    if num_fragments > 1:
-        num_sequences = max(MIN_SCREENING_SEQUENCES, math.ceil(FRAGMENT_SAMPLE_SHARE * num_sequences))
+    num_sequences = preset.train.count_loss_test_sequences(on_cpu=False, num_fragments=num_fragments)
     pass_s = FORWARD_SHARE * num_sequences * preset.train.seq_len / tokens_per_s
     copying_s = WEIGHT_BYTES * preset.family.num_parameters / num_fragments / COPY_BYTES_PER_S
     return NUM_TEST_PASSES * (pass_s + copying_s)

@@ -27,9 +27,9 @@ import msgspec
 
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.lm.data.estimate import DatasetEstimate
-from spikemesh.lm.plan.aggregator import AggregatorPlan, plan_aggregator
+from spikemesh.lm.plan.aggregator import AggregatorPlan, count_fragments, plan_aggregator
 from spikemesh.lm.plan.default_round import choose_min_round_s
-from spikemesh.lm.plan.delay import Delay, estimate_delay
+from spikemesh.lm.plan.delay import GUEST_S_PER_PARAMETER, Delay, estimate_delay
 from spikemesh.lm.plan.rules_of_thumb import (
     GPU_FLOP_PER_S,
     estimate_bytes_per_token,
@@ -216,7 +216,7 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     Raises:
         NoSlots: If the aggregators' monthly limit is too low for a single guest.
     """
-    size = estimate_size(preset, is_guest=scenario.is_public)
+    size = estimate_size(preset, has_mirror=not scenario.is_public or count_fragments(preset) == 1)
     footprint = estimate_footprint(preset)
     config = preset.train
     num_workers = scenario.num_workers
@@ -328,7 +328,8 @@ def _plan_guest_round(preset: Preset, aggregator: AggregatorPlan, *, num_guests:
     """Estimate a guest's round, in which it trains on as many tokens as it can and may."""
     aggregate = estimate_footprint(preset).as_aggregate(aggregator.num_aggregators)
     num_aggregates = min(aggregator.num_aggregators, num_guests)  # An aggregator without guests publishes nothing.
-    steps_s = aggregator.round_s - _estimate_guest_copying_s(aggregate.num_parameters, num_aggregates)
+    # A guest works on a fragment between two steps, and saves no state.
+    steps_s = aggregator.round_s - GUEST_S_PER_PARAMETER * aggregate.num_parameters
     possible_tokens = math.ceil(steps_s * tokens_per_s)
     max_tokens = compute_max_update_tokens(
         aggregate.num_parameters,
@@ -397,7 +398,7 @@ def _estimate_timing(
     if each_round.fixed_s is not None:
         # A guest that cannot keep up with the aggregates pauses, and an empty cohort gives no aggregate.
         round_s = max(each_round.fixed_s, busy_s["network"], busy_s["merging"])
-        busy_s["training"] = steps_s + _estimate_guest_copying_s(num_parameters, each_round.num_received)
+        busy_s["training"] = steps_s + GUEST_S_PER_PARAMETER * num_parameters
     else:
         round_s = max(busy_s.values())
         large_swarm_round_s = _estimate_training_s(num_parameters, steps_s, math.inf)
@@ -439,14 +440,6 @@ def _estimate_training_s(num_parameters: int, steps_s: float, num_received: floa
     publishing_s = num_parameters * PUBLISH_S_PER_PARAMETER
     copying_s = num_parameters * (ROUND_COPY_S_PER_PARAMETER + num_rebases * REBASE_COPY_S_PER_PARAMETER)
     return steps_s + copying_s + max(0, publishing_s - MAX_LAG * steps_s)
-
-
-def _estimate_guest_copying_s(num_parameters: int, num_aggregators: int) -> float:
-    """Estimate how long a guest's GPU waits in one round. The guest saves no state.
-
-    Each fragment is read and written once for its signs, and written again for each aggregator's aggregate.
-    """
-    return num_parameters * (2 + num_aggregators) * REBASE_COPY_S_PER_PARAMETER
 
 
 def _list_dataset_inputs(dataset: DatasetEstimate | None) -> tuple[Input, ...]:

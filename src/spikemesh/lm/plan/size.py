@@ -49,14 +49,14 @@ def estimate_footprint(preset: Preset) -> Footprint:
     return Footprint(family.num_parameters, preset.outer.topk_fraction, estimate_state_bytes(family, preset.train))
 
 
-def estimate_size(preset: Preset, *, is_guest: bool = False) -> SizeEstimate:
-    """Estimate the size of a preset's model, and its cost for a member or for a guest."""
+def estimate_size(preset: Preset, *, has_mirror: bool = True) -> SizeEstimate:
+    """Estimate the size and cost of a preset's model. A guest that sends several fragments has no mirror."""
     family, train, _ = preset
     with explain_errors(family.name):  # This may be the first time that the family's code runs.
         train_bytes = estimate_cpu_worker_bytes(family, train)
     num_parameters = family.num_parameters
     footprint = estimate_footprint(preset)
-    moment_bytes = None if is_guest else estimate_moment_bytes(family, train)
+    moment_bytes = estimate_moment_bytes(family, train) if has_mirror else None
     return SizeEstimate(
         num_weights=family.num_weights,
         num_parameters=num_parameters,

@@ -36,12 +36,12 @@ def estimate_usage(
     dataset: DatasetEstimate,
     *,
     num_threads: int,
-    is_guest: bool = False,
+    has_mirror: bool = True,
 ) -> TrainingUsage:
     """Estimate the usage of a worker that trains on `dataset`. With 0 threads, it uses all cores."""
     device_bytes = estimate_device_bytes(family, train_config, plan)
     if plan.device == "cuda":
-        moment_bytes = None if is_guest else estimate_moment_bytes(family, train_config)
+        moment_bytes = estimate_moment_bytes(family, train_config) if has_mirror else None
         host_bytes = estimate_host_bytes(family.num_parameters, gpu_moment_bytes=moment_bytes)
         flop_per_s = GPU_FLOP_PER_S
     else:
@@ -70,12 +70,17 @@ def estimate_run_usage(
 ) -> TrainingUsage:
     """Estimate the usage of a worker that trains on `own_dataset`, or else on the run's dataset.
 
-    A worker of a public run is taken to be a guest.
+    A worker of a public run is taken to be a guest, which has no mirror if it sends several fragments.
     """
     dataset = own_dataset or _estimate_run_dataset(genesis, settings)
     train_config = TrainConfig.from_run(genesis.train)
     return estimate_usage(
-        read_family(genesis), train_config, plan, dataset, num_threads=num_threads, is_guest=genesis.is_public
+        read_family(genesis),
+        train_config,
+        plan,
+        dataset,
+        num_threads=num_threads,
+        has_mirror=genesis.num_fragments == 1,
     )
 
 

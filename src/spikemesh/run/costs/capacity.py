@@ -134,7 +134,8 @@ def estimate_host_bytes(num_parameters: int, *, gpu_moment_bytes: int | None = N
     Args:
         num_parameters: The model's trainable parameters.
         gpu_moment_bytes: For a member with a GPU, the size of its inner optimizer's state. Such a member keeps a mirror
-            of the weights in main memory, and copies that state there to save it. A guest does neither.
+            of the weights in main memory, and copies that state there to save it. So does a guest that sends
+            the model as one fragment.
     """
     merging_bytes = min(HOST_BYTES_PER_PARAMETER * num_parameters, MAX_HOST_BYTES)
     if gpu_moment_bytes is None:

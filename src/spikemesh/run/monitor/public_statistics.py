@@ -53,7 +53,7 @@ class AggregatorStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The number of guests whose reputation this aggregator knows, including those of other aggregators."""
     num_established: int = 0
     link: str = ""
-    """The speeds that this aggregator assumes for its connection, as DOWN/UP in Mbit/s."""
+    """The limits that this aggregator assumes for its connection, such as "100/20 Mbit/s"."""
     num_slots: int = 0
     """The number of guests that this connection carries."""
     num_taken_slots: int = 0

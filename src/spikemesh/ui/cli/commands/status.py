@@ -225,7 +225,7 @@ def _build_aggregator_rows(aggregator: AggregatorStatistics) -> Iterator[tuple[s
     queued = format_count(aggregator.num_queued, "update")
     yield "guests", f"{guests}; {queued} queued, {format_count(aggregator.num_aggregates, 'aggregate')} published"
     slots = f"{aggregator.num_taken_slots} of {aggregator.num_slots} taken, {aggregator.num_waiting} waiting"
-    yield "slots", f"{slots} (assuming {aggregator.link} Mbit/s down/up, see `join --link`)"
+    yield "slots", f"{slots} (assuming {aggregator.link}, see `join --link`)"
     if aggregator.num_recent:
         yield "work used", aggregator.describe_use()
     screened = [guest for guest in aggregator.screened if guest.is_current]
