@@ -1,4 +1,4 @@
-"""The demo's main flow: create a public run with the default options, train it, and print the results.
+"""The demo's main flow: create a public run of the default preset, train it, and print the results.
 
 The demo's folder holds a folder and a log for each node, and the run's site.
 """
@@ -29,6 +29,9 @@ from spikemesh.ui.site.packages import NO_PACKAGES
 from spikemesh.utils.files.os_errors import check_can_make_folder
 from spikemesh.utils.system.process import treat_termination_as_interrupt
 from spikemesh.utils.units import format_duration, quote_path
+
+ROUND_S = 2.0
+"""No byte leaves this machine, so the rounds need not spare anybody's monthly traffic."""
 
 ABOUT = About(organizer="You", purpose="Teach a small model to write Python.")
 
@@ -64,7 +67,7 @@ def run_demo(folder: Path) -> None:
     organizer = RunFolder(folder / ORGANIZER)
     with show_progress() as progress:
         progress.begin("creating a public run", 0)
-        preset = load_preset(DEFAULT_PRESET)
+        preset = load_preset(DEFAULT_PRESET, {"outer.round_s": ROUND_S})
         create_run(organizer, data=None, name="demo", preset=preset, seed=0, public=True, progress=progress)
         site = create_site(organizer, Draft(SiteConfig(about=ABOUT), release=None, packages=NO_PACKAGES))
 
