@@ -3,9 +3,9 @@
     middle ──── internet ──── gateway ──── left         a public host, and one behind NAT
     198.18.1.2                198.18.2.2   192.168.1.2
 
-The kernel provides routing, connection tracking, masquerading and packet loss (`numgen` in nftables). Only delay is
-added in user space: the router sends each packet through the TUN device of `delay_line.py`, which returns it later. The
-lab therefore also works on kernels built without `sch_netem`.
+The kernel provides routing, connection tracking, masquerading and packet loss (`numgen` in nftables). Only delay and
+speed limits are added in user space: the router sends each packet through the TUN device of `delay_line.py`, which
+returns it later. The lab therefore also works on kernels built without `sch_netem`.
 
 All NAT networks use the same private addresses, as real ones do. Dialing the private address of a host behind another
 NAT thus reaches a local host or nothing. Each NAT picks a different port per destination and drops unsolicited packets.
@@ -156,16 +156,23 @@ class Lab:
             rules.append(f"    numgen random mod 1000 < {round(loss * 1000)} counter drop")
         text = _FILTER.format(line=LINE, rules="\n".join(rules))
         run("ip", "netns", "exec", self._router, "nft", "-f", "-", stdin=text)
-        assert self._delay_line.stdin is not None and self._delay_line.stdout is not None
-        self._delay_line.stdin.write(f"{delay_s}\n")
-        self._delay_line.stdin.flush()
-        assert self._delay_line.stdout.readline() == f"{delay_s}\n", "the delay line exited"
+        self._tell_delay_line(f"{delay_s}")
         rules_now = run("ip", "-n", self._router, "rule", "show")
         for number in range(1, len(self.hosts) + 1):
             is_routed = f"iif to{number} " in rules_now
             if is_routed != (delay_s > 0):
                 action = "del" if is_routed else "add"
                 run("ip", "-n", self._router, "rule", action, "iif", f"to{number}", "lookup", LINE_TABLE)
+
+    def limit_link(self, host: Host, download_mbit: float, upload_mbit: float) -> None:
+        """Limit the speeds of a host's link. That applies while `set_faults` has set a delay."""
+        self._tell_delay_line(f"{host.public} {download_mbit} {upload_mbit}")
+
+    def _tell_delay_line(self, command: str) -> None:
+        assert self._delay_line.stdin is not None and self._delay_line.stdout is not None
+        self._delay_line.stdin.write(f"{command}\n")
+        self._delay_line.stdin.flush()
+        assert self._delay_line.stdout.readline() == f"{command}\n", "the delay line exited"
 
     def num_delayed(self) -> int:
         """Return the number of packets that have entered the delay line."""

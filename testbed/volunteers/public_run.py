@@ -33,16 +33,21 @@ def run_command(subcommand: str, path: Path, *arguments: object) -> str:
     return subprocess.check_output([*map(str, command)], text=True)
 
 
-def make_aggregator(path: Path, *options: str) -> NodeProcess:
-    return NodeProcess(RunFolder(path), [*LOCAL, "--no-train", *options], (*get_python(path), "-m", "spikemesh"))
+def make_aggregator(path: Path, *options: str, prefix: Sequence[str] = ()) -> NodeProcess:
+    """Return an aggregator that does not train. `prefix` is a command that runs it, such as in a network namespace."""
+    return NodeProcess(
+        RunFolder(path), [*LOCAL, "--no-train", *options], (*prefix, *get_python(path), "-m", "spikemesh")
+    )
 
 
-def make_paused_guest(path: Path, *options: str, program: Sequence[str] = ("-m", "spikemesh")) -> NodeProcess:
+def make_paused_guest(
+    path: Path, *options: str, program: Sequence[str] = ("-m", "spikemesh"), prefix: Sequence[str] = ()
+) -> NodeProcess:
     """Return a guest that does not train until its pause is lifted, so that all guests can start together."""
     path.mkdir()
     (path / "lock").touch()  # Otherwise `join` refuses a folder that contains files.
     write_pause(path, Pause(time.time()))
-    return NodeProcess(RunFolder(path), [*LOCAL, *options], (*get_python(path), *program))
+    return NodeProcess(RunFolder(path), [*LOCAL, *options], (*prefix, *get_python(path), *program))
 
 
 def read_statistics(node: NodeProcess) -> NodeStatistics:

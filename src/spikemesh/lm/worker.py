@@ -178,14 +178,15 @@ def plan_device(training: TrainingSetup, genesis: Genesis) -> TrainingSetup:
     if device == "cpu":
         thread = make_low_priority_thread(training.config.nice)
     with explain_errors(family.name):  # The estimate of the memory is the first to run the module.
-        plan = thread.submit(_choose_plan, training.config, genesis, is_sealer=False).result()
+        has_mirror = genesis.num_fragments == 1  # That is right for a guest, as most nodes of a public run are.
+        plan = thread.submit(_choose_plan, training.config, genesis, is_sealer=False, has_mirror=has_mirror).result()
     thread.submit(check_reference, family, genesis).result()
     thread.submit(check_device, family, train_config, plan).result()
     state_bytes = estimate_state_bytes(family, train_config)
     return replace(training, plan=plan, thread=thread, state_bytes=state_bytes, chat_template=family.chat_template)
 
 
-def _choose_plan(config: NodeConfig, genesis: Genesis, *, is_sealer: bool) -> DevicePlan:
+def _choose_plan(config: NodeConfig, genesis: Genesis, *, is_sealer: bool, has_mirror: bool) -> DevicePlan:
     from spikemesh.lm.train import TrainConfig, plan_training
 
     return plan_training(
@@ -194,6 +195,7 @@ def _choose_plan(config: NodeConfig, genesis: Genesis, *, is_sealer: bool) -> De
         device=config.device,
         precision=config.precision,
         micro_batch=config.micro_batch,
+        has_mirror=has_mirror,
         scores_model=is_sealer,
         screens_guests=is_sealer and genesis.is_public,
     )
@@ -334,8 +336,11 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
     events.emit(dataset.describe(bytes_per_token))
     # A sealer needs memory to score the validation set, and to screen the updates of uninvited workers (guests).
     # `plan_device` could not know the node's role yet, so choose again. The node of `doctor --bench` does neither.
-    if session.node.context.is_sealer and (genesis.is_public or session.model.make_scorer is not None):
-        plan = _choose_plan(config, genesis, is_sealer=True)
+    is_sealer = session.node.context.is_sealer and (genesis.is_public or session.model.make_scorer is not None)
+    # A guest's job on one fragment is too short to be worth a mirror, which copies the whole model to main memory.
+    has_mirror = genesis.num_fragments == 1 or session.node.role != "guest"
+    if is_sealer or (has_mirror and genesis.num_fragments > 1):
+        plan = _choose_plan(config, genesis, is_sealer=is_sealer, has_mirror=has_mirror)
     size = describe_size(family)
     events.emit(Notice.info(Code.DEVICE_CHOSEN, [f"model  {size}", f"device {plan}"], size=size, plan=str(plan)))
     wants_gpu = config.device == "auto" and family.num_parameters >= SMALL_MODEL_PARAMETERS
@@ -343,8 +348,6 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
         events.emit(problem)
     if training.ranks is not None:
         send_setup(training.ranks, family, train_config, plan, config.micro_batch)
-    # A job on one fragment is too short to be worth a copy of the whole model in main memory.
-    has_fragments = genesis.num_fragments > 1 and session.node.role == "guest"
     make_trainer = training.make_trainer or Trainer
     return make_trainer(
         family,
@@ -359,7 +362,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
         plan=plan,
         ranks=training.ranks,
         scratch_folder=session.folder.path,
-        in_background=False if has_fragments else None,
+        in_background=None if has_mirror else False,
         on_shrink=lambda plan: events.emit(
             Notice.warning(
                 Code.RAN_OUT_OF_MEMORY, f"ran out of memory; repeating the step with: {plan}", plan=str(plan)

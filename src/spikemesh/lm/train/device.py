@@ -52,6 +52,7 @@ def plan_training(
     precision: str = "auto",
     micro_batch: int = 0,
     is_worker: bool = True,
+    has_mirror: bool = True,
     scores_model: bool = False,
     screens_guests: bool = False,
     allow_fused: bool = True,
@@ -65,6 +66,7 @@ def plan_training(
         precision: "fp32", "bf16", "fp16" or "auto". See `select_precision`.
         micro_batch: Sequences per pass. 0 chooses the most that fit. Any other value is used even if it may not fit.
         is_worker: Whether to reserve main memory for exchanging updates with other workers.
+        has_mirror: Whether that includes a `Mirror` of the weights, if the device has memory of its own.
         scores_model: Whether to reserve memory for the copy of the model with which a sealer scores the validation set.
         screens_guests: Whether to reserve memory for the copy with which it screens updates (see `plan_screening`).
         allow_fused: Whether to use the fused kernels where they work.
@@ -87,7 +89,7 @@ def plan_training(
     # `training_bytes` on the device, which is main memory too, except on CUDA.
     node_bytes = 0
     if is_worker:
-        gpu_moment_bytes = estimate_moment_bytes(family, train_config) if device == "cuda" else None
+        gpu_moment_bytes = estimate_moment_bytes(family, train_config) if device == "cuda" and has_mirror else None
         node_bytes += estimate_host_bytes(family.num_parameters, gpu_moment_bytes=gpu_moment_bytes)
     if scores_model:
         node_bytes += estimate_scoring_bytes(family, train_config)
