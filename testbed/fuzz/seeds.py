@@ -34,6 +34,7 @@ from testbed.simulator.fixtures import (
     NUM_COORDINATES,
     RUN_ID,
     make_aggregate_update,
+    make_entry,
     make_proof,
     make_update,
     peer_id,
@@ -44,8 +45,9 @@ MODEL_SIZES = (1, 67, 300, CHUNK_COORDINATES + 9)
 
 RECORDS = (
     make_update(1, 1, name="ada", loss_change=-0.25, time_s=1 << 31, delay=0.5)[0],
-    make_aggregate_update(0, 1, [peer_id(8), peer_id(9)])[0],
-    *(make_update(2, seq)[0] for seq in range(1, 19)),  # enough for a comparison to split the tail into ranges
+    make_aggregate_update(0, 1, [peer_id(8), make_entry(peer_id(9), 300, name="bö")])[0],
+    make_aggregate_update(0, 2, [], fragment=3)[0],
+    *(make_update(2, seq)[0] for seq in range(1, 18)),  # enough for a comparison to split the tail into ranges
 )
 HISTORY = RECORDS[:2]
 INITIAL = crdt.RecordSet.initial(replace(GENESIS, is_public=True), RUN_ID)

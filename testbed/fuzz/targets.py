@@ -44,6 +44,7 @@ from spikemesh.run.monitor.audit import audit
 from spikemesh.swarm import codec, crdt
 from spikemesh.swarm.codec import decisions, manifests, pages, ticket
 from spikemesh.swarm.codec.canonical import encode, parse
+from spikemesh.swarm.codec.records import encode_update
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt.history import pack_records
 from spikemesh.ui.site import release
@@ -126,7 +127,7 @@ def check_signs(data: bytes) -> bool:
 def check_record(body: bytes) -> bool:
     if (record := try_decode(codec.decode_stored_record, SIGNATURE + body, run_id=RUN_ID)) is None:
         return False
-    assert encode(record.body) == body
+    assert encode_update(record.body) == body
     if is_sampled(body):
         is_signed = try_decode(codec.decode_record, record.wire, run_id=RUN_ID) is not None
         assert is_signed == (record == seeds.RECORDS[0])

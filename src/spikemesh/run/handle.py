@@ -244,6 +244,8 @@ class Run:
     def log(self, limit: int | None = None, *, measure: bool = False) -> list[LogEntry]:
         """Return the run's updates, oldest first, including those that were retracted or rolled back.
 
+        The aggregates of one round make one entry.
+
         Args:
             limit: Return only this many of the newest updates.
             measure: Measure how each of them changed the evaluation loss, instead of trusting its worker. This takes
@@ -436,6 +438,8 @@ class Run:
 
     def retract(self, updates: Sequence[str], *, force: bool = False, dry_run: bool = False) -> Outcome:
         """Subtract updates from the model, exactly. Later updates stay, even if they were trained on top of these.
+
+        An aggregate takes the other aggregates of its round with it.
 
         Args:
             updates: The ids of the updates, from `log`. The first few hex digits suffice.

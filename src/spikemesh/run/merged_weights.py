@@ -38,6 +38,7 @@ from spikemesh.swarm.codec import (
 from spikemesh.swarm.codec.pages import PageIndex
 from spikemesh.swarm.crdt import Accumulator, Buffers, Genesis, Record, RecordSet, Update
 from spikemesh.swarm.crdt.buffers import NO_BUFFERS, BufferFold, compute_model_digest
+from spikemesh.swarm.crdt.replica import add_terms
 from spikemesh.swarm.ledger.chunks import ChunkPool
 from spikemesh.swarm.ledger.saved import SavedLedger
 from spikemesh.swarm.store import get_blob_path, read_state
@@ -170,9 +171,9 @@ def read_initial_tensors(folder: Path, genesis: Genesis, names: Sequence[str]) -
 def _compute_weights(folder: Path, genesis: Genesis, records: RecordSet) -> MergedWeights:
     size = genesis.num_coordinates
     chunks = records.manifest.body.chunks
-    weighted = (record for record in records.unsealed.values() if record.weight)
-    tail = ((read_stored_delta(folder, record.body.delta_hash, genesis), record.weight) for record in weighted)
-    total = ChunkPool(None).open_sealed(size, chunks, partial(_read_blob, folder)).accumulate(tail)
+    sealed = ChunkPool(None).open_sealed(size, chunks, partial(_read_blob, folder))
+    tail = ((record.body, record.weight) for record in records.unsealed.values() if record.weight)
+    total = add_terms(sealed, tail, lambda update: read_stored_delta(folder, update.delta_hash, genesis))
     theta = _materialize(folder, genesis, total)
     buffers = _fold_buffers(folder, genesis, records) if genesis.buffers else NO_BUFFERS
     digest = compute_model_digest(total.digest, buffers)

@@ -32,6 +32,7 @@ from spikemesh.swarm.crdt import Proof, Record, RecordSet
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.extension import Extension
 from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.chunks import count_resident_chunks
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.roles.admin import Admin
@@ -163,6 +164,14 @@ class Node:
         """Replace this before calling `run`."""
         self.uploads = Uploads(self.context, self.peers, transport)
         self.handler = Service(self.context, self.gossip, self.peers, self.uploads, self._ask_extension)
+        self._size_chunk_pool()
+        self.admission.switch_listeners.append(lambda _old, _new: self._size_chunk_pool())
+
+    def _size_chunk_pool(self) -> None:
+        """Let the ledger keep its sums in main memory while this node is an aggregator."""
+        ledger = self.ledger
+        is_aggregator = ledger.genesis.is_public and self.context.is_sealer
+        ledger.sums.pool.max_resident = count_resident_chunks(ledger.num_coordinates, is_aggregator=is_aggregator)
 
     @property
     def role(self) -> Role:

@@ -24,7 +24,7 @@ from spikemesh.public.aggregator.traffic import MIN_SLOTS
 from spikemesh.public.limits import CLOSING_SHARE, MIN_UPDATES_PER_BUDGET
 from spikemesh.run.config.link import FAST_LINK, HOME_LINK, Link
 from spikemesh.run.config.parsing import parse_tokens
-from spikemesh.run.costs.capacity import FOLLOWER_PROCESS_BYTES
+from spikemesh.run.costs.capacity import FOLLOWER_PROCESS_BYTES, estimate_aggregator_sum_bytes
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.crdt.aggregates import PROTOCOL_OVERHEAD, compute_default_round_s
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
@@ -319,9 +319,10 @@ def test_an_aggregators_costs_are_near_those_that_were_measured() -> None:
     whole_model = plan("10b", {**SHORT_ROUNDS, "outer.fragments": 1}, is_public=True, num_aggregators=3)
     assert whole_model.aggregator.time_share == pytest.approx(0.212, rel=0.15)
     assert estimate_host_s(1, 1, 0) == pytest.approx(91e-9, rel=0.15)
-    # That aggregator had the remainder, the gradient, its trials and its cohorts on disk.
+    # That aggregator had its sums, the remainder, the gradient, its trials and its cohorts on disk.
     preset = load_preset("10b")
     memory_bytes = FOLLOWER_PROCESS_BYTES + estimate_aggregation_memory_bytes(preset, cohort_updates=0)
+    memory_bytes -= estimate_aggregator_sum_bytes(preset.family.num_parameters)
     assert memory_bytes - 4 * (2 + 6 / 8) * preset.family.num_parameters == pytest.approx(845e6, rel=0.15)
 
 

@@ -83,6 +83,7 @@ GENESIS = Genesis(
     budget_tokens=25_000_000_000,
     round_tokens=20_480,
     round_s=300.0,
+    num_fragments=4,
     model={"width": 64, "leak": 0.5, "hard_reset": True, "neuron": "lif"},
     train={"lr": 0.001},
     outer={},
@@ -127,7 +128,7 @@ ENTRIES = (
     AggregateEntry(key=b"\x04" * 32, seq=9, round=9, num_updates=0, num_tokens=0, reputation=-0.25),
 )
 AGGREGATE = sign_record(
-    replace(BODY, proof=None, aggregate=ENTRIES, weight=4096, num_tokens=40_960, loss_change=-0.25), KEY
+    replace(BODY, proof=None, aggregate=ENTRIES, weight=4096, num_tokens=40_960, loss_change=-0.25, fragment=3), KEY
 )
 
 HISTORY = (UPDATE, AGGREGATE)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import msgspec
 import pytest
 from blake3 import blake3
@@ -32,6 +34,7 @@ from spikemesh.swarm.codec.decisions import (
     encode_roster,
 )
 from spikemesh.swarm.codec.delta import MAX_COORDINATES
+from spikemesh.swarm.codec.entries import MAX_FLOAT16
 from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES, PageIndex
 from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import (
@@ -43,10 +46,12 @@ from spikemesh.swarm.crdt import (
     Genesis,
     Invite,
     Manifest,
+    Record,
     Roster,
+    Update,
 )
 from spikemesh.swarm.crdt.branches import MAX_SEQ, MAX_WORKERS, VECTOR_ENTRY
-from spikemesh.swarm.crdt.history import PAGE_RECORDS
+from spikemesh.swarm.crdt.history import PAGE_RECORDS, pack_records
 from spikemesh.swarm.crdt.records import FORMAT, MAX_AGGREGATE_ENTRIES, MAX_COUNTER
 from spikemesh.utils.coordinates import TensorSpec, count_chunks
 from testbed.simulator.fixtures import describe_aggregate
@@ -148,18 +153,47 @@ entries = st.builds(
 )
 
 
-@given(st.lists(entries, min_size=1, max_size=4, unique_by=lambda entry: entry.key))
+@given(st.lists(entries, max_size=4, unique_by=lambda entry: entry.key))
 def test_aggregate_round_trip(guests: list[AggregateEntry]) -> None:
     record = sign_record(replace(AGGREGATE.body, **describe_aggregate(guests)), KEY)
     assert decode_record(record.wire, run_id=RUN_ID) == record
-    assert [record.body.find_entry(guest.key) for guest in guests] == guests
+    for guest in guests:
+        decoded = record.body.find_entry(guest.key)
+        assert replace(decoded, reputation=guest.reputation, size=guest.size, weight=guest.weight) == guest
+        reputation = max(-MAX_FLOAT16, min(guest.reputation, MAX_FLOAT16))
+        assert decoded.reputation == pytest.approx(reputation, rel=1e-3, abs=1e-7)
+        assert decoded.size == pytest.approx(min(guest.size, MAX_FLOAT16), rel=1e-3, abs=1e-7)
+        assert decoded.weight == pytest.approx(guest.weight, abs=1 / 256)
+
+
+@pytest.mark.parametrize("change", [{"key": bytes(31)}, {"name": "🧠" * 9}, {"num_updates": -1}, {"size": math.inf}])
+def test_entry_that_its_encoding_would_change_is_not_signed(change: dict[str, object]) -> None:
+    with pytest.raises(ValueError, match="a guest's"):
+        sign_record(replace(AGGREGATE.body, aggregate=(replace(ENTRIES[0], **change),)), KEY)
+
+
+@pytest.mark.parametrize("num_guests", [50, 200])
+def test_round_of_eight_aggregates_takes_no_more_history_than_one_record_of_plain_messagepack(num_guests: int) -> None:
+    """The numbers are those of `1b` after three and a half days."""
+    entry = replace(ENTRIES[0], seq=8000, round=1000, num_updates=1, num_tokens=6_000_000, name="Barbara")
+    guests = [replace(entry, key=number.to_bytes(32, "big")) for number in range(num_guests)]
+    numbers = {"seq": 8000, "round": 1000, "clock": 8000, "delta_bytes": 3_800_000, "time_s": 1_800_000_000}
+    ids = {"run_id": RUN_ID, "signer": AUTHOR, "delta_hash": bytes(32)}
+    unlisted = Update(
+        **ids, **numbers, **describe_aggregate([]), weight=WEIGHT_ONE, version_vector=b"", loss_change=-0.1
+    )
+    listing = replace(unlisted, **describe_aggregate(guests))
+
+    fragmented = pack_records(sign_record(body, KEY) for body in [*[unlisted] * 7, listing])
+    plain = pack_records([Record(b"", listing, bytes(64) + encode(listing))])
+    assert len(fragmented) <= len(plain)
 
 
 def test_largest_record_is_within_the_limit() -> None:
     entry = replace(ENTRIES[0], seq=MAX_COUNTER, round=1 << 20, num_updates=127, name="🧠" * 8)
-    # A number takes 9 bytes from 2**32 on, and the total has room for only 63 of those.
+    # A number takes 6 bytes from 2**35 on, and the total has room for only a few of those.
     guests = [
-        replace(entry, key=number.to_bytes(32, "big"), num_tokens=1 << (32 if number < 63 else 16))
+        replace(entry, key=number.to_bytes(32, "big"), num_tokens=1 << (35 if number < 5 else 28))
         for number in range(MAX_AGGREGATE_ENTRIES)
     ]
     body = replace(

@@ -10,6 +10,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from spikemesh.swarm.codec.canonical import encode
+from spikemesh.swarm.codec.records import encode_update
 from spikemesh.swarm.crdt import (
     FIXED_POINT_BITS,
     AggregateEntry,
@@ -32,6 +33,8 @@ from testbed.simulator.fixtures import GENESIS, RUN_ID, describe_aggregate
 MAX_VALUE = (1 << FIXED_POINT_BITS) - 1
 NO_SIGNATURE = bytes(64)
 START = RecordSet.initial(replace(GENESIS, is_public=True), RUN_ID)
+NUM_FRAGMENTS = 4
+FRAGMENTED_START = RecordSet.initial(replace(GENESIS, is_public=True, num_fragments=NUM_FRAGMENTS), RUN_ID)
 
 FOUNDER = GENESIS.founder
 ADA = b"ada".ljust(32)
@@ -58,7 +61,7 @@ def make_record(signer: bytes, seq: int = 1, invite: bytes | None = DEFAULT, **f
     defaults: dict[str, Any] = {"weight": 1, "delta_hash": delta_hash, "round": 1, "num_tokens": 1}
     proof = None if invite is None else Proof(invite, b"")
     body = Update(run_id=RUN_ID, signer=signer, proof=proof, seq=seq, delta_bytes=1, **defaults | fields)
-    wire = NO_SIGNATURE + encode(body)
+    wire = NO_SIGNATURE + encode_update(body)
     return Record(blake3(wire).digest(), body, wire)
 
 

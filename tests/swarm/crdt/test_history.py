@@ -39,6 +39,8 @@ def get_record(number: int) -> Record:
         # One guest has only a few updates, and another is sometimes listed without any.
         key = b"rare" if number % 140 == 7 else b"busy"
         guests = [make_entry(key.ljust(32), number + 1, 2), make_entry(ADA, number + 1, number % 3)]
+        if number % 21 == 14:  # It leaves its guests to a later aggregate.
+            guests = []
         return make_aggregate(FOUNDER, guests, number + 1, delta_hash=delta_hash)
     return make_record(worker, number + 1, None, delta_hash=delta_hash)
 

@@ -42,10 +42,18 @@ def draw_step(draw: st.DrawFn, records: RecordSet, number: int) -> Step:
     fields = {"rollback_id": records.manifest.body.rollback_id, "weight": number + 1}
     if draw(st.booleans()):
         updates = [make_record(key, number + 1, invite, **fields) for invite in (DEFAULT, LAB, None)]
-        return draw(st.sampled_from([*updates, make_aggregate(key, [CY], number + 1, **fields)]))
+        aggregates = [make_aggregate(key, guests, number + 1, **fields) for guests in ([CY], [])]
+        return draw(st.sampled_from([*updates, *aggregates]))
     target = draw(st.sampled_from([*get_visible(records)] or [b""]))
     sealer = draw(st.sampled_from(sorted(records.roster.sealers)))
-    removals = [Retract((target,)), Rollback(target), RemoveSealer(key), BanKey(key), BanInvite("lab")]
+    removals = [
+        Retract((target,)),
+        Rollback(target),
+        RemoveSealer(key),
+        BanKey(key),
+        BanInvite("lab"),
+        BanKey(CY, True),
+    ]
     return draw(st.sampled_from([Seal(sealer), AddSealer(key), AddInvite("lab", LAB), *removals]))
 
 

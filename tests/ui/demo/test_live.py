@@ -12,7 +12,7 @@ from spikemesh.ui.demo.live import Row, SwarmDisplay, render_table
 from tests.ui.demo.statistics import OTHER, make_statistics
 
 ROWS = [
-    Row("organizer", True, replace(make_statistics(OTHER), worker=None, num_aggregates=7)),
+    Row("organizer", True, replace(make_statistics(OTHER), worker=None, num_aggregator_rounds=7)),
     Row("alice", True, replace(make_statistics(), num_own_tokens=27_800)),
     Row("bob", False, None),
     Row("carol", True, None),

@@ -21,7 +21,7 @@ from spikemesh.public.aggregator.traffic import AggregatorTraffic
 from spikemesh.public.limits import CLOSING_SHARE
 from spikemesh.public.signs import Selection
 from spikemesh.run.config.link import Link
-from spikemesh.run.costs.capacity import WEIGHT_BYTES, estimate_host_bytes
+from spikemesh.run.costs.capacity import WEIGHT_BYTES, estimate_aggregator_sum_bytes, estimate_host_bytes
 from spikemesh.swarm.crdt.aggregates import choose_num_fragments, estimate_guest_traffic
 from spikemesh.utils.units import format_duration
 
@@ -165,7 +165,8 @@ def estimate_aggregation_memory_bytes(preset: Preset, cohort_updates: int) -> in
     fragment_size = num_parameters // count_fragments(preset)
     num_values = HELD_VECTORS * num_parameters + TRIAL_VECTORS * fragment_size + MATRIX_COPIES * largest_matrix
     cohort_bytes = cohort_updates * Selection().count_bytes(fragment_size)
-    return estimate_host_bytes(num_parameters) + WEIGHT_BYTES * num_values + HELD_COHORTS * cohort_bytes
+    merging_bytes = estimate_host_bytes(num_parameters) + estimate_aggregator_sum_bytes(num_parameters)
+    return merging_bytes + WEIGHT_BYTES * num_values + HELD_COHORTS * cohort_bytes
 
 
 def estimate_host_s(num_parameters: int, cohort_updates: int, num_aggregators: int) -> float:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from itertools import groupby
 from typing import Literal
 
 import msgspec
@@ -26,9 +27,10 @@ from spikemesh.run.merged_weights import (
     read_stored_delta,
 )
 from spikemesh.run.model_functions import ModelFunctions
-from spikemesh.swarm.crdt import WEIGHT_ONE, AggregateEntry, Record, RecordSet, Roster, Update
+from spikemesh.swarm.crdt import WEIGHT_ONE, AggregateEntry, RecordSet, Roster, Update
 from spikemesh.swarm.crdt.records import FULL_SHARE, derive_aggregate_key
-from spikemesh.swarm.crdt.tallies import RemovalReason
+from spikemesh.swarm.crdt.rounds import find_rounds
+from spikemesh.swarm.crdt.tallies import Entry
 from spikemesh.utils.progress import SILENT, Progress
 
 MIN_PREFIX_DIGITS = 4
@@ -38,21 +40,23 @@ Standing = Literal["established", "new", "no longer established"]
 
 
 class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """One update of a run. `spikemesh admin log --json` prints the same fields.
+    """One update of a member, or one round of aggregates. `spikemesh admin log --json` prints the same fields.
 
     Attributes:
-        id: The update's id as 64 hex digits. Commands accept the first few digits.
+        id: The id of the update or of the round's first aggregate, as 64 hex digits. Commands accept the first few.
         worker: The key of the node that trained the update, or of the aggregator that published it.
         name: That node's display name, which it chose itself.
         invite: The name of that node's invite, or "" if it has none.
-        guests: If the update is an aggregate, the guests whose updates it adds up. Otherwise None.
+        aggregates: The ids of the round's aggregates, one for each fragment of the model. Empty for a member's update.
+        guests: The guests whose updates these aggregates add up, or None for a member's update. It is empty until the
+            round has ended.
         state: "merged" if the update is part of the model, and otherwise "retracted" or "rolled back".
         time_s: Unix time of signing, by the signer's clock.
-        round: The worker's training round, by its own count, or for an aggregate its number.
+        round: The round of the worker or aggregator, by its own count.
         weight: The factor by which the update's delta is multiplied. After a partition, it includes the share of the
             update's branch.
         share: That share, from 0 to 1. With 0, the update's side of a partition has lost, and it does not count.
-        num_bytes: The size of the delta.
+        num_bytes: The size of the deltas.
         num_tokens: The number of tokens that the worker reports having trained on.
         loss_change_nats: The held-out loss with this update minus the loss without it, if known.
         loss_source: Who measured the change: the "worker", who may lie, an "aggregator", or "this node" just now.
@@ -63,6 +67,7 @@ class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
     worker: str
     name: str
     invite: str
+    aggregates: tuple[str, ...] = ()
     guests: tuple[GuestWork, ...] | None
     state: Literal["merged", "retracted", "rolled back"]
     time_s: int
@@ -88,7 +93,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         num_updates: The number of its updates that are part of the model, including those in aggregates.
         num_tokens: The number of tokens that it reports for these updates.
         num_removed: The number of its updates that were retracted or rolled back.
-        num_unused: For a guest, how many of its updates were lost or rejected before the last one in an aggregate.
+        num_unused: For a guest, how many of its rounds were lost or rejected before the last one in an aggregate.
         last_time_s: Unix time of its last update, or else of its last aggregate, if any.
         reputation: For a guest, the moving average of its updates' scores, as the newest aggregate that lists it
             reports. It is near 0 for noise.
@@ -197,46 +202,64 @@ def read_log(
     measure: bool = False,
     progress: Progress = SILENT,
 ) -> list[LogEntry]:
-    """Return the newest `limit` updates, oldest first. See `Run.log`."""
+    """Return the newest `limit` updates or rounds of aggregates, oldest first. See `Run.log`."""
     if limit is not None and limit < 1:
         raise ValueError(f"limit must be at least 1, or None for all updates, got {limit}")
     merged = read_merged_weights(folder.path) if measure else None
     records = read_records(folder.path) if merged is None else merged.records
-    limit = limit or len(records)
-    sealed = records.manifest.iter_entries(max(0, len(records) - limit))
-    listed = [(entry.record, entry.removal) for entry in sealed]
-    listed += [(record, None) for record in records.unsealed.values()]
-    listed = listed[-limit:]
-    entries = {record.id: _describe_update(records.roster, record, removal) for record, removal in listed}
+    rows = _list_rows(records, limit or len(records))
+    entries = [_describe_row(records.roster, row) for row in rows]
     if merged is None:
-        return [*entries.values()]
+        return entries
 
     # Undo the updates one by one, newest first, and evaluate the model after each.
     make_evaluator = model.for_run(merged.genesis).make_evaluator
     if make_evaluator is None:
         raise ModelMismatch("only your own code can measure the loss of this run's model.")
     evaluate = make_evaluator(merged.genesis, folder.read_config(), records.roster.settings)
-    newest_first = [record for record, removal in reversed(listed) if removal is None]
+    newest_first = [index for index in reversed(range(len(rows))) if entries[index].state == "merged"]
     progress.begin("measuring the evaluation loss", len(newest_first), "updates")
     loss_with = to_finite(evaluate(merged.theta))
-    for record in newest_first:
+    for index in newest_first:
         try:
-            add_update_(folder, merged, record.body, -record.weight)
+            for _, record, _ in rows[index]:
+                add_update_(folder, merged, record.body, -record.weight)
         except BlobMissing:  # The node has deleted this delta, so older updates cannot be measured either.
             break
         loss_without = to_finite(evaluate(merged.theta))
-        entries[record.id] = msgspec.structs.replace(
-            entries[record.id], loss_change_nats=loss_with - loss_without, loss_source="this node", loss_nats=loss_with
+        entries[index] = msgspec.structs.replace(
+            entries[index], loss_change_nats=loss_with - loss_without, loss_source="this node", loss_nats=loss_with
         )
         loss_with = loss_without
         progress.advance(1)
-    return [*entries.values()]
+    return entries
 
 
-def _describe_update(roster: Roster, record: Record, removal: RemovalReason | None) -> LogEntry:
+def _list_rows(records: RecordSet, limit: int) -> list[list[Entry]]:
+    """Return the records of each of the last `limit` rows of the log, in the order in which the rows begin."""
+    # One more round is read for each aggregator, because the first one that is read may lack its start.
+    num_read = (limit + len(records.roster.named_sealers)) * records.num_fragments
+    entries = list(records.manifest.iter_entries(max(0, len(records) - num_read)))
+    numbered = enumerate(records.unsealed.values(), len(records.manifest.history))
+    entries += [Entry(position, record, None) for position, record in numbered]
+
+    rows = []
+    for round_ in find_rounds(entry.record for entry in entries):
+        parts = {entries[index].record.id: entries[index] for index in round_.positions}
+        # A round takes several rows if a removal or a partition has affected only a part of it.
+        for _, alike in groupby(parts.values(), key=lambda entry: (entry.removal, entry.record.share)):
+            rows.append(sorted(alike, key=lambda entry: entry.position))
+    rows.sort(key=lambda row: row[0].position)
+    return rows[-limit:]
+
+
+def _describe_row(roster: Roster, row: list[Entry]) -> LogEntry:
+    _, record, removal = row[0]
     body = record.body
+    updates = [entry.record.body for entry in row]
+    loss_changes = [update.loss_change for update in updates if update.loss_change is not None]
     loss_source: Literal["worker", "aggregator"] | None
-    if body.loss_change is None:
+    if not loss_changes:
         loss_source = None
     elif body.aggregate is None:
         loss_source = "worker"
@@ -247,15 +270,16 @@ def _describe_update(roster: Roster, record: Record, removal: RemovalReason | No
         worker=body.signer.hex(),
         name=body.name,
         invite=_get_invite_name(roster, body),
-        guests=None if body.aggregate is None else list_guest_work([body]),
+        aggregates=() if body.aggregate is None else tuple(entry.record.id.hex() for entry in row),
+        guests=None if body.aggregate is None else list_guest_work(updates),
         state=removal or "merged",
         time_s=body.time_s,
         round=body.round,
         weight=record.weight / WEIGHT_ONE,
         share=record.share / FULL_SHARE,
-        num_bytes=body.delta_bytes,
-        num_tokens=body.num_tokens,
-        loss_change_nats=body.loss_change,
+        num_bytes=sum(update.delta_bytes for update in updates),
+        num_tokens=sum(update.num_tokens for update in updates),
+        loss_change_nats=to_finite(sum(loss_changes)) if loss_changes else None,
         loss_source=loss_source,
     )
 

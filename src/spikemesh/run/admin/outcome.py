@@ -14,6 +14,7 @@ from spikemesh.notices import Notice
 from spikemesh.run.monitor.steering import iter_changes
 from spikemesh.swarm.crdt import Record, RecordSet, Update
 from spikemesh.swarm.crdt.credit import add_up_credit
+from spikemesh.swarm.crdt.rounds import find_rounds
 from spikemesh.utils.titles import SealerTitle, get_sealer_title
 
 Risk = Literal["outdated", "unseen members", "later training", "guests' work", "higher costs", "higher rate", "dataset"]
@@ -61,6 +62,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         num_removed_tokens: The number of tokens that these updates were trained on.
         removed_guests: The guests whose work is in the aggregates among these updates, those with the most tokens
             first.
+        num_unlisted_aggregates: The number of removed aggregates whose guests are not known, because their round has
+            not ended. The other counts leave their work out.
         num_restored_updates: The number of updates that count again, because a restore point has them.
         restore_point: The file name of the restore point that the command returned to, if any.
         to_initial_weights: Whether it returned to the initial weights, for lack of a restore point from before a
@@ -108,6 +111,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     num_removed_updates: int = 0
     num_removed_tokens: int = 0
     removed_guests: tuple[GuestWork, ...] = ()
+    num_unlisted_aggregates: int = 0
     num_restored_updates: int = 0
     restore_point: str | None = None
     to_initial_weights: bool = False
@@ -168,9 +172,10 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             risks["later training"] = (
                 f"training that this node has not seen may be discarded, unless another {title.noun} still has it"
             )
-        if not self.is_rollback and any(guest.key not in self.excluded_keys for guest in self.removed_guests):
+        has_bystanders = any(guest.key not in self.excluded_keys for guest in self.removed_guests)
+        if not self.is_rollback and (has_bystanders or self.num_unlisted_aggregates):
             risks["guests' work"] = (
-                "an aggregate can only be removed as a whole, so every guest in it loses that work and its credit"
+                "aggregates are removed in whole rounds, so every guest in such a round loses that work and its credit"
             )
         if self.rate_factor > MAX_SAFE_RATE_FACTOR:
             risks["higher rate"] = f"this is {self.rate_factor:.0f} times the current rate, so training may diverge"
@@ -217,6 +222,7 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         num_removed_updates=_count_updates(removed),
         num_removed_tokens=sum(record.body.num_tokens for record in removed),
         removed_guests=list_guest_work([record.body for record in removed]),
+        num_unlisted_aggregates=sum(len(round_.positions) for round_ in find_rounds(removed) if not round_.is_finished),
         num_restored_updates=_count_updates(_list_lost(after, before)),
         revoked_invites=tuple(old.invites[key].name for key in revoked),
         excluded_keys=_format_keys((new.banned | left_out) - old.banned),

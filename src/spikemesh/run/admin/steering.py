@@ -14,8 +14,9 @@ from spikemesh.run.monitor.statistics import SettingsChange
 from spikemesh.run.monitor.steering import list_changes
 from spikemesh.run.restore.file import read_point_records
 from spikemesh.run.restore.points import list_points
-from spikemesh.swarm.crdt import Genesis, RecordSet
+from spikemesh.swarm.crdt import Genesis, RecordSet, Update
 from spikemesh.swarm.crdt.aggregates import compute_round_s
+from spikemesh.swarm.crdt.moderation import Rollback, decide
 from spikemesh.swarm.store import get_blob_path
 
 
@@ -74,14 +75,22 @@ def find_rollback_target(folder: RunFolder, num_tokens: int) -> str | Path:
     remaining_tokens = records.num_merged_tokens
     if remaining_tokens <= num_tokens:
         raise ModerationError(f"the model has only {remaining_tokens:,} tokens, so there is nothing to roll back.")
+
+    def has_delta(update: Update) -> bool:
+        return get_blob_path(folder.path / "blobs", update.delta_hash).exists()
+
     for record in records.iter_newest(len(records)):
         if not record.share:
             continue
-        if not get_blob_path(folder.path / "blobs", record.body.delta_hash).exists():
+        if not has_delta(record.body):
             break
         remaining_tokens -= record.body.num_tokens
         if remaining_tokens <= num_tokens:
-            return record.id.hex()
+            # The rollback also removes the earlier aggregates of the rounds that it reaches.
+            removed = records.iter_gained(decide(records, Rollback(record.id)).records)
+            if all(has_delta(other.body) for other in removed if other.share):
+                return record.id.hex()
+            break
     return _find_restore_point(folder, records, num_tokens)
 
 

@@ -32,12 +32,15 @@ from spikemesh.run.restore.points import FOLDER_NAME, Budget
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction, estimate_delta_bytes
+from spikemesh.swarm.ledger.chunks import count_resident_chunks
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
+from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
 WEIGHT_BYTES = 4
+SUM_BYTES = 8
 BITMAP_BYTES = 1 / 8
 VALUE_BYTES = 5
 """A snapshot has one bit for each parameter, and a value for each parameter that an update has changed."""
@@ -79,7 +82,7 @@ class Footprint:
 
     Attributes:
         num_parameters: The model's trainable parameters.
-        topk_fraction: The fraction of them that one update changes, or in a public run one aggregate.
+        topk_fraction: The fraction of them that one update changes, or in a public run one round of aggregates.
         state_bytes: The size of one saved training state, or None for a node that does not train.
     """
 
@@ -141,6 +144,13 @@ def estimate_host_bytes(num_parameters: int, *, gpu_moment_bytes: int | None = N
     if gpu_moment_bytes is None:
         return merging_bytes
     return merging_bytes + MIRROR_COPIES * WEIGHT_BYTES * num_parameters + gpu_moment_bytes
+
+
+def estimate_aggregator_sum_bytes(num_parameters: int) -> int:
+    """Estimate the most memory that an aggregator's sums take beyond `estimate_host_bytes`, which is during a seal."""
+    num_own_chunks = count_resident_chunks(num_parameters, is_aggregator=True)
+    num_usual_chunks = count_resident_chunks(num_parameters, is_aggregator=False)
+    return (num_own_chunks - num_usual_chunks) * CHUNK_COORDINATES * SUM_BYTES
 
 
 def check_initial_weights_fit(folder: Path, num_parameters: int) -> None:

@@ -108,7 +108,7 @@ class Announcer:
         """Only a node whose own work is lost warns, because only it has saved the model of the losing side."""
         text = (
             "workers have trained without contact for too long to average their models, so "
-            f"{format_count(stats.num_discarded, 'update')} of one side do not count"
+            f"{stats.format_records(stats.num_discarded)} of one side do not count"
         )
         if not stats.num_own_discarded:
             return Notice.info(Code.BRANCH_DISCARDED, f"{text}, none of them yours", num_discarded=stats.num_discarded)

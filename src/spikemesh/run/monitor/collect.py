@@ -67,8 +67,11 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
     settled = [record for record in records.unsealed.values() if record.id not in records.waiting]
     shares = [record.share for record in settled]
     own_shares = [record.share for record in settled if record.body.worker == node.id]
-    num_aggregates = sum(tally.num_updates for tally in tallies if tally.latest.aggregate is not None)
-    num_aggregates += sum(record.body.aggregate is not None for record in records.unsealed.values())
+    aggregator_tallies = [tally for tally in tallies if tally.latest.aggregate is not None]
+    unsealed_aggregates = [record.body for record in records.unsealed.values() if record.body.aggregate is not None]
+    num_aggregates = sum(tally.num_updates for tally in aggregator_tallies) + len(unsealed_aggregates)
+    num_aggregator_rounds = sum(tally.num_rounds for tally in aggregator_tallies)
+    num_aggregator_rounds += sum(update.ends_round for update in unsealed_aggregates)
     num_published = records.num_visible - num_aggregates
     return NodeStatistics(
         time_s=time.time(),
@@ -83,6 +86,7 @@ def collect_statistics(node: Node, last: NodeStatistics | None = None) -> NodeSt
         num_records=len(records),
         num_updates=records.num_visible,
         num_aggregates=num_aggregates,
+        num_aggregator_rounds=num_aggregator_rounds,
         num_aggregated_updates=records.num_trained_updates - num_published,
         num_own_updates=records.counts.get(node.id, 0),
         num_own_tokens=records.count_credit(node.id).num_tokens,

@@ -215,7 +215,7 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
     if stats.num_waiting and stats.sealing.due_s > stats.sealing.turns_s:
         yield Notice.warning(
             Code.BRANCH_WAITING,
-            f"{format_count(stats.num_waiting, 'update')} from a time without contact will count only after "
+            f"{stats.format_records(stats.num_waiting)} from a time without contact will count only after "
             f"{title.with_article} has averaged them with the other side's",
             hint=f"Ask the {title.noun} of the other side to start their node soon. Much further training gives "
             "them up.",

@@ -21,7 +21,7 @@ from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.files import read_file
 from spikemesh.utils.titles import SealerTitle, get_sealer_title
-from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_bytes, nats_to_bits
+from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_bytes, format_count, nats_to_bits
 
 if TYPE_CHECKING:  # `crdt` imports numpy, which would double the time of `spikemesh status`.
     from spikemesh.swarm.crdt.curve import Curve
@@ -278,8 +278,10 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_updates: int
     num_aggregates: int = 0
     """How many of `num_updates` are aggregates."""
+    num_aggregator_rounds: int = 0
+    """The number of finished rounds of all aggregators. A round has an aggregate for each fragment of the model."""
     num_aggregated_updates: int = 0
-    """The number of guests' updates in those aggregates."""
+    """The number of guests' updates in those rounds. All fragments of a guest's round count as one."""
     num_own_updates: int
     num_own_tokens: int = 0
     """This node's credit: the tokens of its updates that count, over the whole run."""
@@ -398,6 +400,10 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     def num_removed(self) -> int:
         """The number of updates that the admin has retracted or rolled back."""
         return self.num_records - self.num_updates
+
+    def format_records(self, count: int) -> str:
+        """Describe a number of records. With aggregates, that is not the number of updates that users see elsewhere."""
+        return format_count(count, "record" if self.num_aggregates else "update")
 
 
 def read_statistics(folder: Path) -> NodeStatistics | None:

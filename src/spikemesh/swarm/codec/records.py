@@ -3,7 +3,8 @@
 A record's body is an `Update`. It may include a proof that the signer holds an invite. Whether that invite is still
 active is for the caller to check.
 
-The encoding is canonical MessagePack, in which each value has exactly one encoding:
+The encoding is canonical MessagePack, in which each value has exactly one encoding. Only an aggregate's entries have a
+format of their own (see `entries`).
 
     encoded record = 64-byte Ed25519 signature of (DOMAIN + encoded body), followed by the encoded body
     proof          = an invite's Ed25519 signature of (PROOF_DOMAIN + run id + signer)
@@ -29,6 +30,7 @@ from spikemesh.errors import InvalidData, UnsupportedFormat, advise_upgrade
 from spikemesh.swarm.codec.buffers import MAX_BUFFER_DIMENSIONS, MAX_BUFFERS, MAX_TOTAL_BUFFER_BYTES
 from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_strictly_ascending, parse, parse_canonical
 from spikemesh.swarm.codec.delta import MAX_COORDINATES, max_delta_bytes
+from spikemesh.swarm.codec.entries import NUM_NAME_SIZES, decode_entries, encode_entries
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Proof, Record, Update
 from spikemesh.swarm.crdt.branches import MAX_SEQ, MAX_WORKERS, VECTOR_ENTRY
@@ -53,10 +55,10 @@ DOMAIN = b"spikemesh/4 record\0"
 
 PROOF_DOMAIN = b"spikemesh/4 invite\0"
 
-MAX_RECORD_BYTES = 35 << 10
+MAX_RECORD_BYTES = 25 << 10
 """Upper bound on the size of an encoded record. Only an aggregate can have more than 2,730 bytes."""
 
-MAX_ENTRY_NAME_BYTES = 32
+MAX_ENTRY_NAME_BYTES = NUM_NAME_SIZES - 1
 MAX_ENTRY_UPDATES = 127
 """The limits on the name and the number of updates of one guest in an aggregate."""
 
@@ -86,7 +88,14 @@ MIN_FIXED_POINT_EXPONENT = -64
 ROUND_S_RANGE = (0.1, 86_400.0)
 """The shortest and the longest round that a public run can set for its guests."""
 
-_BODY_DECODER = msgspec.msgpack.Decoder(Update)
+
+class _EncodedUpdate(Update, frozen=True, kw_only=True):
+    """An update whose entries are encoded."""
+
+    aggregate: bytes | None = None  # type: ignore[assignment]
+
+
+_BODY_DECODER = msgspec.msgpack.Decoder(_EncodedUpdate)
 _GENESIS_DECODER = msgspec.msgpack.Decoder(Genesis)
 
 
@@ -100,7 +109,7 @@ _HEADER_DECODER = msgspec.msgpack.Decoder(_GenesisHeader)
 
 
 def sign_record(body: Update, private_key: Ed25519PrivateKey) -> Record:
-    """Sign an update.
+    """Sign an update. In the result, the floats of an aggregate's entries are rounded as other nodes will see them.
 
     Raises:
         ValueError: If `private_key` is not the key of `body.signer`, or a field is out of range.
@@ -110,9 +119,25 @@ def sign_record(body: Update, private_key: Ed25519PrivateKey) -> Record:
         raise ValueError(f"the signer {body.signer.hex()[:8]} does not match the signing key {public_key.hex()[:8]}")
     for problem in _find_body_problems(body):
         raise ValueError(problem)
-    data = encode(body)
+    data = encode_update(body)
     wire = private_key.sign(DOMAIN + data) + data
-    return Record(blake3(wire).digest(), body, wire)
+    return Record(blake3(wire).digest(), _decode_update(data) if body.aggregate else body, wire)
+
+
+def encode_update(body: Update) -> bytes:
+    """Return the encoded body of a record, without checking it."""
+    fields = msgspec.structs.asdict(body)
+    if body.aggregate is not None:
+        fields["aggregate"] = encode_entries(body.aggregate)
+    return encode(_EncodedUpdate(**fields))
+
+
+def _decode_update(data: bytes) -> Update:
+    encoded = parse_canonical(_BODY_DECODER, data, "record")
+    fields = msgspec.structs.asdict(encoded)
+    if encoded.aggregate is not None:
+        fields["aggregate"] = decode_entries(encoded.aggregate)
+    return Update(**fields)
 
 
 def decode_record(wire: bytes, *, run_id: bytes) -> Record:
@@ -149,7 +174,7 @@ def decode_stored_record(wire: bytes, *, run_id: bytes) -> Record:
     """Decode a record without verifying signatures. Trust it only if this node or a sealer has verified them."""
     if not SIGNATURE_BYTES < len(wire) <= MAX_RECORD_BYTES:
         raise InvalidData(f"a record must have {SIGNATURE_BYTES + 1}..{MAX_RECORD_BYTES} bytes, got {len(wire)}")
-    body = parse_canonical(_BODY_DECODER, wire[SIGNATURE_BYTES:], "record")
+    body = _decode_update(wire[SIGNATURE_BYTES:])
     if body.run_id != run_id:
         raise InvalidData(f"the record belongs to another run: {body.run_id[:4].hex()} instead of {run_id[:4].hex()}")
     for problem in _find_body_problems(body):

@@ -136,8 +136,10 @@ class Accumulator:
         chunks = list(self.chunks)
         checked_terms = map(self._check_term, terms)
         while batch := list(islice(checked_terms, TERMS_PER_PASS)):
+            touched = {index for addend, _ in batch for index in addend.touched_chunks()}
             for span in iter_tiles(self.num_coordinates):
-                self._add_to_tile(chunks, span, batch)
+                if not touched.isdisjoint(range(span.start // CHUNK_COORDINATES, count_chunks(span.stop))):
+                    self._add_to_tile(chunks, span, batch)
         if chunks == list(self.chunks):
             return self
         return replace(self, chunks=tuple(chunks))

@@ -8,7 +8,7 @@ Branches show in the updates' version vectors. A *stretch* is a series of one wo
 nothing new from some other worker. If that other worker had such a stretch at the same time, the two *conflict*, and
 the updates on each side of the conflict are *rivals* of those on the other. See docs/design/partitions.md.
 
-The aggregates of one aggregator count as the updates of one worker. Each is one round, like the update of a member.
+The aggregates of one aggregator count as the updates of one worker. It takes `num_fragments` of them to make a round.
 """
 
 from __future__ import annotations
@@ -85,8 +85,8 @@ def _select_recent(updates: Iterable[Update]) -> list[Update]:
 
 
 def count_updates(records: Iterable[Record]) -> int:
-    """Return the size of a branch. An aggregate counts as the updates in it, and as at least one."""
-    return sum(max(1, sum(record.body.counts.values())) for record in records)
+    """Return the size of a branch. A round of aggregates counts as the guests' rounds in it, and as at least one."""
+    return sum(max(1, sum(record.body.counts.values())) for record in records if record.body.ends_round)
 
 
 class Side(NamedTuple):
@@ -94,7 +94,7 @@ class Side(NamedTuple):
 
     Attributes:
         sizes: The `count_updates` of each record, by id and oldest first.
-        num_updates: The total of `sizes`.
+        num_updates: The total of `sizes`. It is at least 1, even if no aggregate of the side lists its guests.
         is_long: Whether the side has drifted too far to be averaged.
     """
 
@@ -113,7 +113,7 @@ class Side(NamedTuple):
 
     def without(self, record_ids: set[bytes]) -> Side:
         sizes = {record_id: size for record_id, size in self.sizes.items() if record_id not in record_ids}
-        return self._replace(sizes=sizes, num_updates=sum(sizes.values()))
+        return self._replace(sizes=sizes, num_updates=max(1, sum(sizes.values())))
 
 
 Conflict = tuple[Side, Side]
@@ -216,6 +216,11 @@ class _Stretch(NamedTuple):
 
     received_seq: int
     links: list[_Link]
+    links_per_round: int
+
+    @property
+    def num_rounds(self) -> int:
+        return len(self.links) // self.links_per_round
 
     def count_unseen_by(self, other: _Stretch) -> int:
         """Return how many of the updates the other worker had not received during `other`. They are the last ones."""
@@ -227,11 +232,11 @@ class _Stretch(NamedTuple):
         del self.links[-count:]
         duration_s = links[-1].record.body.time_s - links[0].record.body.time_s
         sizes = {link.record.id: link.size for link in links}
-        is_long = count > MAX_AVERAGED_ROUNDS and duration_s > MAX_ORDINARY_DELAY_S
-        return Side(worker, sizes, sum(sizes.values()), is_long)
+        is_long = count // self.links_per_round > MAX_AVERAGED_ROUNDS and duration_s > MAX_ORDINARY_DELAY_S
+        return Side(worker, sizes, max(1, sum(sizes.values())), is_long)
 
 
-def find_conflicts(records: Iterable[Record]) -> list[Conflict]:
+def find_conflicts(records: Iterable[Record], num_fragments: int) -> list[Conflict]:
     """Return the conflicts among `records`, whose order has no effect.
 
     An update is in at most one conflict with each other worker, and larger conflicts come first. Otherwise, a worker
@@ -240,16 +245,16 @@ def find_conflicts(records: Iterable[Record]) -> list[Conflict]:
     chains = _group_by_worker(records, min_length=MIN_SHORTER_ROUNDS)
     conflicts = []
     for worker, other_worker in combinations(chains, 2):
-        stretches = _find_stretches(chains[worker], other_worker, MIN_SHORTER_ROUNDS)
+        stretches = _find_stretches(chains[worker], other_worker, num_fragments, MIN_SHORTER_ROUNDS)
         if not stretches:
             continue
-        other_stretches = _find_stretches(chains[other_worker], worker, MIN_SHORTER_ROUNDS)
+        other_stretches = _find_stretches(chains[other_worker], worker, num_fragments, MIN_SHORTER_ROUNDS)
         pairs = list(_pair_stretches(stretches, other_stretches))
         pairs += [(one, other) for other, one in _pair_stretches(other_stretches, stretches)]
         for one, other in sorted(pairs, key=_measure_pair, reverse=True):
             count = one.count_unseen_by(other)
             other_count = other.count_unseen_by(one)
-            if _are_long_enough(count, other_count):
+            if _are_long_enough(count // one.links_per_round, other_count // other.links_per_round):
                 side = one.pop_side(worker, count)
                 other_side = other.pop_side(other_worker, other_count)
                 conflicts.append((side, other_side))
@@ -257,7 +262,7 @@ def find_conflicts(records: Iterable[Record]) -> list[Conflict]:
 
 
 def find_waiting(
-    tail: Iterable[Record], sealed_latest: Iterable[Update], lowered: Container[bytes]
+    tail: Iterable[Record], sealed_latest: Iterable[Update], lowered: Container[bytes], num_fragments: int
 ) -> frozenset[bytes]:
     """Return the ids of the updates in `tail` that may conflict with sealed ones, whose shares only a sealer can lower.
 
@@ -266,6 +271,7 @@ def find_waiting(
     Args:
         sealed_latest: Each worker's last sealed update. This stands in for the history, which is not read.
         lowered: The workers whose last sealed update has less than the full share.
+        num_fragments: The number of aggregates in a round.
     """
     chains = _group_by_worker(tail, min_length=1)
     if not chains:
@@ -276,17 +282,21 @@ def find_waiting(
     for worker, chain in chains.items():
         own = sealed.get(worker)
         own_vector = None if own is None else VersionVector(own)
-        # An aggregate may take over a round to arrive, so a sealed one counts only if it is known to be on a branch.
-        adds_round = own is not None and (own.aggregate is None or worker in lowered)
+        # A member's sealed update is one more round of its stretch. Aggregates may take over a round to arrive, so
+        # sealed ones count only if they are known to be on a branch. Even one more fragment must then join them.
+        num_sealed_rounds = 1
+        if own is not None and own.aggregate is not None:
+            num_sealed_rounds = MIN_LONGER_ROUNDS if worker in lowered else 0
         for other in sealed.keys() - {worker}:
-            for stretch in _find_stretches(chain, other, min_length=1):
-                num_other_rounds = sealed[other].seq - stretch.received_seq
-                num_rounds = len(stretch.links)
+            for stretch in _find_stretches(chain, other, num_fragments, min_rounds=0):
+                num_unseen = sealed[other].seq - stretch.received_seq
+                num_other_rounds = num_unseen // _count_per_round(sealed[other], num_fragments)
+                num_rounds = stretch.num_rounds
                 # A branch arrives in any order, so a seal may already have taken earlier or later rounds of it.
                 continues_sealed = own_vector is not None and own_vector.get_seq(other) == stretch.received_seq
                 precedes_sealed = own is not None and own.seq > stretch.links[-1].seq
-                if adds_round and (continues_sealed or precedes_sealed):
-                    num_rounds += 1
+                if continues_sealed or precedes_sealed:
+                    num_rounds += num_sealed_rounds
                 if _are_long_enough(num_rounds, num_other_rounds):
                     waiting.update(link.record.id for link in stretch.links)
     return frozenset(waiting)
@@ -312,11 +322,17 @@ def _make_link(record: Record) -> _Link:
     return _Link(record, record.body.seq, count_updates([record]), VersionVector(record.body))
 
 
-def _find_stretches(chain: Sequence[_Link], other: bytes, min_length: int) -> list[_Stretch]:
-    """Return the stretches of at least `min_length` updates without news of `other` in one worker's `chain`."""
+def _count_per_round(update: Update, num_fragments: int) -> int:
+    """Return how many records the worker of `update` publishes in one round."""
+    return 1 if update.aggregate is None else num_fragments
+
+
+def _find_stretches(chain: Sequence[_Link], other: bytes, num_fragments: int, min_rounds: int) -> list[_Stretch]:
+    """Return the stretches of at least `min_rounds` without news of `other` in one worker's `chain`."""
+    links_per_round = _count_per_round(chain[0].record.body, num_fragments)
     groups = groupby(chain, key=lambda link: link.vector.get_seq(other))
-    stretches = (_Stretch(received_seq, list(links)) for received_seq, links in groups)
-    return [stretch for stretch in stretches if len(stretch.links) >= min_length]
+    stretches = (_Stretch(received_seq, list(links), links_per_round) for received_seq, links in groups)
+    return [stretch for stretch in stretches if stretch.num_rounds >= min_rounds]
 
 
 def _pair_stretches(ones: list[_Stretch], others: list[_Stretch]) -> Iterator[tuple[_Stretch, _Stretch]]:

@@ -218,9 +218,13 @@ class Manifest:
 
         A signer's delta cannot count again, unless it was rolled back and the worker has repeated its round. The same
         delta from another signer does count, because nobody can tell which of the two is the copy.
+
+        An aggregate may repeat a delta, because an aggregator sends an empty one whenever it only lists its guests.
         """
         if record.body.rollback_id != self.body.rollback_id or self.history.find_id(record.id):
             return False
+        if record.body.aggregate is not None:
+            return True
         entries = map(self.get_entry, self.history.find_delta(record.body.delta_hash))
         own_entries = (entry for entry in entries if entry.record.body.signer == record.body.signer)
         return all(entry.removal == "rolled back" for entry in own_entries)

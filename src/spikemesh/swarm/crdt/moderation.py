@@ -5,7 +5,8 @@ public keys.
 
 A command that only affects keys or settings, such as an invite, results in one decision. If a command removes updates
 or a sealer, its decision also holds a history reset, and comes with the first manifest on that reset. Removed updates
-normally stay in the history, marked as retracted or rolled back. See docs/design/membership.md.
+normally stay in the history, marked as retracted or rolled back. Aggregates are removed in whole rounds. See
+docs/design/membership.md.
 
 Everything here returns unsigned *drafts*. The draft of a manifest has its final history, but still the old sum and
 buffers, because computing the new ones needs the deltas. `roles.admin` does that, and signs the result.
@@ -13,7 +14,7 @@ buffers, because computing the new ones needs the deltas. `roles.admin` does tha
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 from itertools import islice
 from typing import NamedTuple
 
@@ -27,7 +28,8 @@ from spikemesh.swarm.crdt.history import History
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Removal, hash_removals
 from spikemesh.swarm.crdt.record_set import RecordSet
 from spikemesh.swarm.crdt.records import FULL_SHARE
-from spikemesh.swarm.crdt.roster import Decision, DecisionBody, HistoryReset, Invite, ResetKind, Revocation
+from spikemesh.swarm.crdt.roster import Decision, DecisionBody, HistoryReset, Invite, ResetKind, Revocation, Roster
+from spikemesh.swarm.crdt.rounds import find_rounds
 from spikemesh.swarm.crdt.sealing import HasDelta, append_tail, copy_shares, make_manifest, restore_rivals, seal
 from spikemesh.swarm.crdt.settings import MAX_ROUND_GROWTH, Settings, Steering
 from spikemesh.swarm.crdt.tallies import RemovalReason
@@ -37,6 +39,9 @@ MAX_EXEMPT = 256
 
 MAX_SAMPLED = 16
 """A history reset names this many of the updates that it removes, so that nodes can tell if they count again."""
+
+MAX_ROUND_SPAN = 1024
+"""The start of an aggregate's round is sought only this far back in the history, so that little of it is read."""
 
 
 class AddInvite(msgspec.Struct, frozen=True, tag=True):
@@ -63,7 +68,7 @@ class BanKey(msgspec.Struct, frozen=True, tag=True):
 
     key: bytes
     retract: bool = False
-    """Whether to also remove the key's earlier updates, and every aggregate that it has signed or contributed to."""
+    """Whether to also remove the key's updates, and each round of aggregates that it has signed or trained in."""
 
 
 class BanInvite(msgspec.Struct, frozen=True, tag=True):
@@ -75,13 +80,16 @@ class BanInvite(msgspec.Struct, frozen=True, tag=True):
 
 
 class Retract(msgspec.Struct, frozen=True, tag=True):
-    """Remove the updates with these record ids."""
+    """Remove the updates with these record ids, and the other aggregates of their rounds."""
 
     ids: tuple[bytes, ...]
 
 
 class Rollback(msgspec.Struct, frozen=True, tag=True):
-    """Remove the update with this record id and all later ones, and invalidate the rounds in progress."""
+    """Remove the update with this record id and all later ones, and invalidate the rounds in progress.
+
+    A round of aggregates that loses a part loses its earlier parts too.
+    """
 
     id: bytes
 
@@ -125,18 +133,20 @@ def decide(records: RecordSet, action: Action, has_delta: HasDelta = lambda _: T
     sealed = seal(records, records.roster.admin, has_delta).with_tallies_from(records.manifest)
     if isinstance(action, Rollback):
         first = _find_positions(sealed, action.id)[0]
-        rolled_back = _remove(sealed, range(first, len(sealed.history)), "rolled back")
-        return _draft_reset(records, effects, restore_rivals(sealed, rolled_back, has_delta), "rollback")
+        positions = _complete_rounds(sealed, range(first, len(sealed.history)))
+        rolled_back = _remove(sealed, positions, "rolled back")
+        rolled_back = restore_rivals(sealed, rolled_back, has_delta, records.num_fragments)
+        return _draft_reset(records, effects, rolled_back, "rollback")
     positions = []
     if isinstance(action, Retract):
-        positions = [position for record_id in action.ids for position in _find_positions(sealed, record_id)]
+        named = [position for record_id in action.ids for position in _find_positions(sealed, record_id)]
+        positions = _complete_rounds(sealed, named)
     elif effects.retracted_workers:
-        for position, record, removal in sealed.iter_entries():
-            if removal is None and record.body.involves(effects.retracted_workers):
-                positions.append(position)
+        positions = _find_work(sealed, records.roster, effects.retracted_workers)
     if positions or effects.removed_sealers:
         retracted = _remove(sealed, positions, "retracted")
-        return _draft_reset(records, effects, restore_rivals(sealed, retracted, has_delta), "retraction")
+        retracted = restore_rivals(sealed, retracted, has_delta, records.num_fragments)
+        return _draft_reset(records, effects, retracted, "retraction")
 
     # The model stays as it is, so the current manifest remains in force, and the sealed draft is not used.
     decision = Decision.draft(_add_exemptions(records, effects.body, effects))
@@ -335,6 +345,38 @@ def _find_positions(manifest: Manifest, record_id: bytes) -> list[int]:
     raise ModerationError(
         f"update {record_id.hex()[:10]} {state}.", hint="List the updates with `spikemesh admin log FOLDER`."
     )
+
+
+def _complete_rounds(manifest: Manifest, positions: Iterable[int]) -> list[int]:
+    """Return the sealed ones of these positions, and those of the other aggregates of their rounds.
+
+    The model would otherwise keep work whose tokens have returned to the budget, or the other way around.
+    """
+    sealed = {position for position in positions if manifest.get_removal(position) is None}
+    start = max(0, min(sealed, default=len(manifest.history)) - MAX_ROUND_SPAN)
+    rounds = find_rounds(manifest.history.iter_range(start, len(manifest.history)), start)
+    return [position for round_ in rounds if not sealed.isdisjoint(round_.positions) for position in round_.positions]
+
+
+def _find_work(manifest: Manifest, roster: Roster, keys: Set[bytes]) -> list[int]:
+    """Return the sealed positions of the rounds that one of `keys` has signed, or has probably trained a part of."""
+    involved = {entry.position for entry in manifest.iter_entries() if entry.record.body.involves(keys)}
+    bans = (body for body in roster.iter_bodies() if not keys.isdisjoint(body.banned))
+    ban_position = min((body.num_updates for body in bans), default=len(manifest.history))
+
+    positions = []
+    was_listed: dict[bytes, bool] = {}  # Whether each worker's last finished round involves a key.
+    for round_ in find_rounds(manifest.history):
+        is_listed = not involved.isdisjoint(round_.positions)
+        # A guest is assumed to have trained on if no list can tell. That is also so if a ban has arrived between two
+        # aggregates of a round, because its list then leaves the guest out.
+        may_span_ban = len(round_.positions) > 1 and round_.positions[-1] >= ban_position
+        is_unknown = may_span_ban or not round_.is_finished
+        if is_listed or (is_unknown and was_listed.get(round_.worker)):
+            positions += round_.positions
+        if round_.is_finished:
+            was_listed[round_.worker] = is_listed
+    return [position for position in positions if manifest.get_removal(position) is None]
 
 
 def _remove(manifest: Manifest, positions: Iterable[int], reason: RemovalReason) -> Manifest:

@@ -105,6 +105,11 @@ class RecordSet:
 
     # --- Reading
 
+    @property
+    def num_fragments(self) -> int:
+        """The number of aggregates in a complete round of an aggregator."""
+        return self.roster.genesis.num_fragments
+
     @cached_property
     def curve(self) -> Curve:
         """The manifest's validation curve, without the points of removed sealers or of tokens that no longer count."""
@@ -140,7 +145,8 @@ class RecordSet:
         from, so a rollback to one update also removes everything that builds on it.
         """
         ordered = sorted(self.tail.values(), key=lambda record: record.body.clock)
-        shares = compute_shares(find_conflicts(record for record in ordered if record.id not in self.waiting))
+        settled = (record for record in ordered if record.id not in self.waiting)
+        shares = compute_shares(find_conflicts(settled, self.num_fragments))
         shares.update(dict.fromkeys(self.waiting, 0))
         return {record.id: record.with_share(shares.get(record.id, FULL_SHARE)) for record in ordered}
 
@@ -152,7 +158,9 @@ class RecordSet:
         sealed = {key: tally for key, tally in self.manifest.tallies.workers.items() if tally.num_updates}
         get_share = self.manifest.body.get_share
         lowered = {key for key, tally in sealed.items() if get_share(tally.last_position) < FULL_SHARE}
-        return find_waiting(self.tail.values(), (tally.latest for tally in sealed.values()), lowered)
+        return find_waiting(
+            self.tail.values(), (tally.latest for tally in sealed.values()), lowered, self.num_fragments
+        )
 
     def is_visible(self, record_id: bytes) -> bool:
         return record_id in self.unsealed or self.manifest.is_visible(record_id)
@@ -314,12 +322,13 @@ class RecordSet:
         return max(seqs, default=0)
 
     def count_unused(self, key: bytes) -> int:
-        """Return how many of a guest's updates up to `find_max_seq` have no credit, besides those that were removed.
+        """Return how many of a guest's rounds up to `find_max_seq` have no credit, besides those that were removed.
 
         A guest numbers its updates in order, so every node can count the gaps, whatever has caused them.
         """
+        num_rounds = self.find_max_seq(key) // self.num_fragments
         num_removed = sum(tally.num_removed for tally in self.list_tallies(key))
-        return max(0, self.find_max_seq(key) - self.count_credit(key).num_updates - num_removed)
+        return max(0, num_rounds - self.count_credit(key).num_updates - num_removed)
 
     def _publishes_directly(self, key: bytes) -> bool:
         """Return whether `key` has published as a member. No aggregator can then use up its numbers by listing it."""

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import groupby, islice
 from typing import TypeVar
 
-from spikemesh.swarm.crdt.accumulator import Accumulator, Addend
+from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS, Accumulator, Addend
 from spikemesh.swarm.crdt.buffers import EMPTY_FOLD, BufferFold, BufferLoader, Buffers, compute_model_digest
 from spikemesh.swarm.crdt.manifest import Manifest
 from spikemesh.swarm.crdt.record_set import RecordSet
-from spikemesh.swarm.crdt.records import Record, Update
+from spikemesh.swarm.crdt.records import MAX_FRAGMENTS, Record, Update
 
 State = TypeVar("State", Manifest, RecordSet)
 
@@ -53,9 +54,9 @@ class Replica:
         new = self.records.insert(records)
         if new is self.records:
             return self
-        terms = ((load_delta(update), weight) for update, weight in iter_terms(self.records, new))
+        accumulator = add_terms(self.accumulator, iter_terms(self.records, new), load_delta)
         fold = self.fold if load_buffers is None else self.fold.with_updates(new.unsealed.values(), load_buffers)
-        return Replica(new, self.accumulator.accumulate(terms), fold)
+        return Replica(new, accumulator, fold)
 
 
 def iter_terms(before: State, after: State) -> Iterator[Term]:
@@ -71,3 +72,28 @@ def iter_terms(before: State, after: State) -> Iterator[Term]:
     for record in before.iter_gained(after):
         if record.weight:
             yield record.body, -record.weight
+
+
+def batch_terms(terms: Iterable[Term]) -> Iterator[list[Term]]:
+    """Yield `terms` in batches for one pass over the accumulator each.
+
+    A batch has the aggregates of one fragment, so that its pass reads and writes only that fragment's chunks.
+    """
+    remaining = iter(terms)
+    while window := list(islice(remaining, MAX_FRAGMENTS * TERMS_PER_PASS)):
+        window.sort(key=_get_fragment)
+        for _, same_fragment in groupby(window, key=_get_fragment):
+            while batch := list(islice(same_fragment, TERMS_PER_PASS)):
+                yield batch
+
+
+def _get_fragment(term: Term) -> int:
+    update, _ = term
+    return update.fragment
+
+
+def add_terms(total: Accumulator, terms: Iterable[Term], load_delta: DeltaLoader) -> Accumulator:
+    """Return `total` plus the weighted deltas of `terms`."""
+    for batch in batch_terms(terms):
+        total = total.accumulate((load_delta(update), weight) for update, weight in batch)
+    return total

@@ -68,7 +68,8 @@ def seal(records: RecordSet, signer: bytes, has_delta: HasDelta = lambda _: True
     window = [entry.record for entry in entries]
 
     # Other partitions within the window keep their outcome. A waiting update without any conflict was a false alarm.
-    contested = compute_shares(select_connected(find_conflicts(window), records.waiting))
+    conflicts = find_conflicts(window, records.num_fragments)
+    contested = compute_shares(select_connected(conflicts, records.waiting))
     cleared = dict.fromkeys(records.waiting.difference(contested), FULL_SHARE)
     changes = _decide_changes(window, contested)
 
@@ -101,17 +102,17 @@ def _decide_changes(window: Sequence[Record], shares: Mapping[bytes, int]) -> di
     return changes | {record.id: 0 for record in misfits}
 
 
-def restore_rivals(before: Manifest, after: Manifest, has_delta: HasDelta) -> Manifest:
+def restore_rivals(before: Manifest, after: Manifest, has_delta: HasDelta, num_fragments: int) -> Manifest:
     """Return the draft `after`, in which the admin removes updates of `before`, with new shares for their rivals.
 
     `before` should know its tallies, because computing them would read the whole history.
     """
     removed = list(before.iter_gained(after))
     fork = _find_fork(before, removed)
-    old_conflicts = find_conflicts(entry.record for entry in _list_sealed(before, fork))
+    old_conflicts = find_conflicts((entry.record for entry in _list_sealed(before, fork)), num_fragments)
     old_shares = compute_shares(select_connected(old_conflicts, (record.id for record in removed)))
     entries = [entry for entry in _list_sealed(after, fork) if entry.record.id in old_shares]
-    new_shares = compute_shares(find_conflicts(entry.record for entry in entries))
+    new_shares = compute_shares(find_conflicts((entry.record for entry in entries), num_fragments))
 
     changes = {}
     for _, record, _ in entries:

@@ -49,7 +49,8 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
         last_id: The id of that update.
         last_position: The position of that update in the history.
         num_records: The number of sealed records that name this key.
-        num_updates: The number of sealed updates. An aggregate may list a guest without holding an update of it.
+        num_rounds: How many of these end a round. An aggregator publishes one for each fragment.
+        num_updates: The number of sealed updates or aggregates. For a guest, it is the number of credited rounds.
         num_removed: The number of removed updates.
         num_averaged: The number of sealed updates that count in part, because a partition has given them rivals.
         num_discarded: The number of sealed updates whose share is 0.
@@ -65,6 +66,7 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
     last_id: bytes
     last_position: int
     num_records: int = 0
+    num_rounds: int = 0
     num_updates: int = 0
     num_removed: int = 0
     num_averaged: int = 0
@@ -264,6 +266,7 @@ def _count(tally: Tally, booking: _Booking, sign: int) -> None:
         tally.num_removed = shift(tally.num_removed, num_updates)
         return
     tally.num_records = shift(tally.num_records, 1)
+    tally.num_rounds = shift(tally.num_rounds, update.ends_round)
     tally.num_updates = shift(tally.num_updates, num_updates)
     tally.num_tokens = shift(tally.num_tokens, update.num_tokens)
     if entry.record.share == 0:

@@ -23,11 +23,18 @@ from spikemesh.errors import StoreCorrupt
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES, decode_chunk, encode_chunk
 from spikemesh.swarm.crdt import Accumulator, ArrayChunk, BlobRef, Chunk
 from spikemesh.swarm.crdt.accumulator import ChunkValues, get_zero_chunk
-from spikemesh.utils.coordinates import Vector, compute_chunk_sizes
+from spikemesh.utils.coordinates import Vector, compute_chunk_sizes, count_chunks
 from spikemesh.utils.files.scratch import Blob, Scratch
 
 MAX_RESIDENT_CHUNKS = 256
 """A pool keeps this many chunks (128 MiB) in memory, so the sums of a small model never reach the disk."""
+
+AGGREGATOR_COPIES = 2
+MAX_AGGREGATOR_CHUNKS = 16_384
+"""An aggregator also has room for its sum and for the one that it seals, but for at most 8 GiB in all.
+
+It runs day and night, and would otherwise wear its disk out by writing the whole sum in every round.
+"""
 
 REGION_BYTES = math.ceil(MAX_CHUNK_BYTES / 4096) * 4096
 """Room for the largest encoded chunk, rounded up to whole 4 KiB disk blocks."""
@@ -35,6 +42,13 @@ MAX_POOL_BYTES = 1 << 42
 """The temporary file may grow to 4 TiB, but only the regions that were written take disk space."""
 
 CACHED_TILES = 4
+
+
+def count_resident_chunks(num_coordinates: int, *, is_aggregator: bool) -> int:
+    """Return the most chunks that a node keeps in memory."""
+    if not is_aggregator:
+        return MAX_RESIDENT_CHUNKS
+    return min(MAX_RESIDENT_CHUNKS + AGGREGATOR_COPIES * count_chunks(num_coordinates), MAX_AGGREGATOR_CHUNKS)
 
 
 class ChunkPool:
@@ -46,9 +60,13 @@ class ChunkPool:
 
     Args:
         folder: A folder on the disk to use. None stands for the system's folder for temporary files.
+
+    Attributes:
+        max_resident: The most chunks to hold in memory. Changing it affects only the chunks that are added later.
     """
 
     def __init__(self, folder: Path | None) -> None:
+        self.max_resident = MAX_RESIDENT_CHUNKS
         self._folder = folder
         self._resident = weakref.WeakSet[ArrayChunk]()
         self._free_regions = list[int]()
@@ -61,7 +79,7 @@ class ChunkPool:
     def add(self, values: ChunkValues) -> Chunk:
         """Return a chunk with `values`, which must not change afterward. Raise `StoreFull` if the disk is full."""
         chunk = ArrayChunk(values)
-        if len(self._resident) < MAX_RESIDENT_CHUNKS:
+        if len(self._resident) < self.max_resident:
             self._resident.add(chunk)
             return chunk
         try:

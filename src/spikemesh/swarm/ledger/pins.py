@@ -22,13 +22,16 @@ from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.swarm.crdt import WEIGHT_ONE, Accumulator, Rank, RecordSet, Replica, iter_terms
-from spikemesh.swarm.crdt.replica import DeltaLoader
+from spikemesh.swarm.crdt.replica import DeltaLoader, add_terms
 
 MAX_IN_FLIGHT_SHARE = 0.01
 """The share of the visible updates that may vanish from the tail without a pin. Any ban or rollback can drop a few."""
 
 MAX_SHRUNK_WEIGHT = 16 * WEIGHT_ONE
-"""The total weight that updates may lose to lower shares without a pin. A brief partition takes less."""
+"""The total weight that updates may lose to lower shares without a pin. A brief partition takes less.
+
+The aggregates of a round together count as one update.
+"""
 
 
 class WrongSum(msgspec.Struct, frozen=True):
@@ -108,9 +111,8 @@ def _recompute(
     """Return the sum that `new` must have, or None if this node lacks one of the deltas that lead there."""
     if not all(has_blob(update.delta_hash) for update, _ in iter_terms(old.records, new)):
         return None
-    terms = ((load_delta(update), weight) for update, weight in iter_terms(old.records, new))
     try:
-        return old.accumulator.accumulate(terms)
+        return add_terms(old.accumulator, iter_terms(old.records, new), load_delta)
     except (BlobMissing, StoreCorrupt, InvalidData):
         return None
 
@@ -131,7 +133,8 @@ def _shrinks_updates(old: RecordSet, new: RecordSet) -> bool:
     for record in old.iter_changed(new):
         now = new.find_visible(record.id)
         if now is not None:
-            lost_weight += max(0, record.weight - now.weight)
+            num_parts = 1 if record.body.aggregate is None else old.num_fragments
+            lost_weight += max(0, record.weight - now.weight) // num_parts
     return lost_weight > MAX_SHRUNK_WEIGHT
 
 

@@ -20,6 +20,7 @@ from spikemesh.errors import BlobMissing, InvalidData, StoreCorrupt
 from spikemesh.swarm.codec import PackedDelta, decode_buffers, open_delta, read_delta
 from spikemesh.swarm.codec.chunks import encode_chunk
 from spikemesh.swarm.crdt import Accumulator, BlobRef, Genesis, Manifest, Record, RecordSet, Replica, Update, iter_terms
+from spikemesh.swarm.crdt.replica import Term, add_terms, batch_terms
 from spikemesh.swarm.ledger.buffers import StoredBuffers
 from spikemesh.swarm.ledger.chunks import ChunkPool
 from spikemesh.swarm.ledger.store_protocol import NodeStorage
@@ -34,7 +35,7 @@ class StoredSums:
         self._num_coordinates = genesis.num_coordinates
         self._buffer_specs = genesis.buffers
         self.buffers = StoredBuffers(store.blobs, genesis)
-        self._pool = ChunkPool(store.folder)
+        self.pool = ChunkPool(store.folder)
 
     def read_blob(self, digest: bytes) -> Blob | None:
         """Return a stored blob, or None if it is missing or corrupt."""
@@ -69,7 +70,7 @@ class StoredSums:
 
     def open_sealed(self, manifest: Manifest) -> Accumulator:
         """Open the manifest's sealed accumulator. Reading a chunk that is not stored raises `BlobMissing`."""
-        return self._pool.open_sealed(self._num_coordinates, manifest.body.chunks, self._store.blobs.get)
+        return self.pool.open_sealed(self._num_coordinates, manifest.body.chunks, self._store.blobs.get)
 
     def open_partial(self, manifest: Manifest) -> Accumulator:
         """Like `open_sealed`, but read a chunk that is not stored as zeros.
@@ -77,7 +78,7 @@ class StoredSums:
         Whatever is computed from such a chunk has the wrong hash, so `store_chunks` with a manifest discards it.
         """
         chunks = manifest.body.chunks
-        return self._pool.open_sealed(self._num_coordinates, chunks, lambda digest: self.read_blob(digest) or b"")
+        return self.pool.open_sealed(self._num_coordinates, chunks, lambda digest: self.read_blob(digest) or b"")
 
     def store_chunks(self, accumulator: Accumulator, manifest: Manifest | None = None) -> tuple[BlobRef, ...]:
         """Store and return the compressed chunks of `accumulator`. With `manifest`, store only those that it lists."""
@@ -101,8 +102,7 @@ class StoredSums:
 
         def store_sum(start: Accumulator, summed: RecordSet) -> tuple[BlobRef, ...]:
             """`start` is the sum of `summed`. Add what only `target` has, and subtract what only `summed` has."""
-            terms = ((self.load_delta(update), weight) for update, weight in iter_terms(summed, target))
-            return self.store_chunks(start.accumulate(terms))
+            return self.store_chunks(add_terms(start, iter_terms(summed, target), self.load_delta))
 
         try:
             # Start from the stored chunks, whose hashes are checked, and not from the sum in memory. A bit that has
@@ -136,20 +136,22 @@ class StoredSums:
         """
         unusable = set[bytes]()
 
-        def load_tail() -> Iterator[tuple[PackedDelta, int]]:
-            for record in records.unsealed.values():
+        def load_usable(batch: list[Term]) -> Iterator[tuple[PackedDelta, int]]:
+            for update, weight in batch:
                 try:
-                    delta = self.load_delta(record.body)
+                    delta = self.load_delta(update)
                 except (BlobMissing, StoreCorrupt, InvalidData):
-                    unusable.add(record.body.delta_hash)
+                    unusable.add(update.delta_hash)
                     continue
-                if record.weight:
-                    yield delta, record.weight
+                if weight:
+                    yield delta, weight
 
-        total = self.open_sealed(records.manifest).accumulate(load_tail())
+        total = self.open_sealed(records.manifest)
+        for batch in batch_terms((record.body, record.weight) for record in records.unsealed.values()):
+            total = total.accumulate(load_usable(batch))
         if unusable:  # The other records may have other shares without these, so start again.
             tail = {record.id: record for record in records.tail.values() if record.body.delta_hash not in unusable}
             return self.build_replica(RecordSet(records.roster, records.manifest, tail), known)
         # Without `detach`, the sum would go on reading stored chunks, which the next manifest deletes.
-        total = known if known is not None and total == known else self._pool.detach(total)
+        total = known if known is not None and total == known else self.pool.detach(total)
         return Replica(records, total, self.buffers.fold_tail(records))

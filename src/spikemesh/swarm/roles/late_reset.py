@@ -90,7 +90,7 @@ def _draft_manifest(context: NodeContext, incoming: Manifest) -> Manifest | None
     signer = context.identity.id
     own = seal(ledger.records.insert(incoming.iter_gained(ledger.manifest)), signer)
     draft = copy_shares(append_tail(complete, signer), own)
-    return restore_rivals(own.with_tallies_from(ledger.manifest), draft, ledger.store.blobs.has)
+    return restore_rivals(own.with_tallies_from(ledger.manifest), draft, ledger.store.blobs.has, complete.num_fragments)
 
 
 def _can_build_on_own_sum(ledger: Ledger, incoming: Manifest) -> bool:

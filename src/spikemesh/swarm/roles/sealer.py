@@ -89,10 +89,12 @@ class Sealer:
         published_tokens = get_scored_tokens(records.curve)
         num_tokens = records.num_merged_tokens
         points = tuple(point for point in self._own_points if published_tokens < point.num_tokens <= num_tokens)
-        # After a partition, another model may have just as many tokens.
-        if points and points[-1].num_tokens == num_tokens and points[-1].digest != self._ledger.replica.digest:
-            return points[:-1]
-        return points
+        if not points or points[-1].num_tokens < num_tokens or points[-1].digest == self._ledger.replica.digest:
+            return points
+        # Aggregates change the model before their round adds its tokens. Otherwise the point is about another model,
+        # which after a partition may have just as many tokens.
+        is_within_round = any(not record.body.ends_round for record in records.iter_newest(1))
+        return points if is_within_round else points[:-1]
 
     def _has_new_points(self) -> bool:
         """Return whether this node has points to publish, and a manifest with them would outrank the current one."""

@@ -358,8 +358,9 @@ class Admission:
         body = record.body
         signer = self._peers.get(record.body.signer)
         # A delta that the history has already must be uploaded again, by the announcer or the signer. Otherwise a
-        # member could empty the archive at no cost, by signing the others' old deltas.
-        is_repeated = bool(self._ledger.manifest.history.find_delta(body.delta_hash))
+        # member could empty the archive at no cost, by signing the others' old deltas. Aggregators are trusted, and
+        # repeat the empty delta.
+        is_repeated = body.aggregate is None and bool(self._ledger.manifest.history.find_delta(body.delta_hash))
         stored = None if is_repeated else await self._offload(self._ledger.sums.read_blob, body.delta_hash)
         # For a record from a bucket, no peer is asked, so that a stalling peer cannot hold up the bucket's poll.
         is_peer = isinstance(source, PeerAddress)

@@ -26,7 +26,6 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from itertools import islice
 from typing import NamedTuple, TypeVar
 
 from spikemesh.errors import BlobMissing, InvalidData, PeerRefused, StoreCorrupt, TransportError
@@ -34,7 +33,7 @@ from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Clock, Offload, give_up_after
 from spikemesh.swarm.codec import PackedDelta, decode_manifest
 from spikemesh.swarm.crdt import BlobRef, Manifest, Rank, SignedManifest, Term, iter_terms
-from spikemesh.swarm.crdt.accumulator import TERMS_PER_PASS
+from spikemesh.swarm.crdt.replica import batch_terms
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.sync.admission import Admission
@@ -414,7 +413,7 @@ class CatchUp:
     async def _try_deltas(self, start: Manifest, manifest: Manifest, sources: Sequence[Source]) -> bool:
         """Compute the chunks of `manifest` from those of `start`. Return False if a delta is unavailable."""
         ledger = self._ledger
-        terms = iter_terms(start, manifest)  # The deltas to add or subtract. Listing them reads pages from disk.
+        batches = batch_terms(iter_terms(start, manifest))  # Listing the deltas reads pages from disk.
         batch = list[tuple[PackedDelta, int]]()
         total = await self._offload(ledger.sums.open_partial, start)
 
@@ -430,7 +429,7 @@ class CatchUp:
 
         try:
             # One pass over the accumulator adds a whole batch of deltas, and only that batch is in memory.
-            while next_terms := await self._offload(list[Term], islice(terms, TERMS_PER_PASS)):
+            while next_terms := await self._offload(lambda: next(batches, None)):
                 await _for_each(next_terms, load)
                 total = await self._offload(total.accumulate, batch)
                 batch.clear()

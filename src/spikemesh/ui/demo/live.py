@@ -83,7 +83,7 @@ def summarize(rows: Sequence[Row]) -> str:
     if not workers:
         return "waiting for the guests to start"
     newest = max(nodes, key=lambda node: node.num_tokens)
-    parts = [format_count(len(workers), "guest"), f"round {newest.num_aggregates}"]
+    parts = [format_count(len(workers), "guest"), f"round {newest.num_aggregator_rounds}"]
     parts.append(format_token_progress(newest.num_tokens, newest.budget_tokens))
     if losses := [worker.loss for worker in workers if worker.loss is not None]:
         parts.append(f"loss {nats_to_bits(sum(losses) / len(losses)):.3f} bpb")

@@ -97,8 +97,9 @@ def render_results(outcome: Outcome, sample: str, duration_s: float) -> Table:
     first_loss = run.validation_curve[0].bits_per_byte
     last_loss = run.validation_curve[-1].bits_per_byte
     used_share = format_percent(run.num_tokens / outcome.num_trained_tokens, 0)
+    num_rounds = run.num_aggregator_rounds
     rows = {
-        "Training": f"{run.num_parameters:,} parameters, {run.num_aggregates} rounds, {format_duration(duration_s)}",
+        "Training": f"{run.num_parameters:,} parameters, {num_rounds} rounds, {format_duration(duration_s)}",
         "Loss": f"from {first_loss:.2f} to {last_loss:.2f} bits per byte on held-out text",
         "Work used": f"{used_share} of the {format_compact(outcome.num_trained_tokens)} tokens that the guests trained",
         "Credit": ", ".join(f"{guest.name} {format_compact(guest.num_own_tokens)}" for guest in outcome.guests),

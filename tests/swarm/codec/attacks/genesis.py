@@ -41,6 +41,8 @@ def _invalid_fields() -> Iterator[tuple[str, Any]]:
     for value in (0.0, -1.0, 1e-3, 1e6, math.nan, math.inf, 300, "300"):
         yield "round_s", value
         yield "min_round_s", value
+    for value in (0, -1, 17, 2.0, None):
+        yield "num_fragments", value
     for field in ("admin", "founder", "default_invite", "init_hash"):
         for value in (b"", bytes(31), bytes(33), "x" * 32):
             yield field, value

@@ -10,7 +10,8 @@ import msgspec
 from msgspec.structs import replace
 
 from spikemesh.swarm.codec import sign_proof
-from spikemesh.swarm.codec.records import DOMAIN
+from spikemesh.swarm.codec.entries import FIXED_FIELDS, encode_entries
+from spikemesh.swarm.codec.records import DOMAIN, encode_update
 from spikemesh.swarm.crdt import Update
 from tests.swarm.codec.examples import (
     ADMIN,
@@ -46,39 +47,49 @@ def attacks() -> Iterator[tuple[str, bytes]]:
     for length in range(len(VALID)):
         yield f"only {length} fields", sign(msgspec.msgpack.encode([*VALID.values()][:length]))
     for name, fields in _list_invalid_aggregates():
-        yield f"aggregate with {name}", sign(msgspec.msgpack.encode(replace(AGGREGATE.body, **fields)))
+        yield f"aggregate with {name}", sign(encode_update(replace(AGGREGATE.body, **fields)))
+    for name, value in _list_malformed_entries():
+        yield f"aggregate with {name}", sign(msgspec.msgpack.encode(replace(AGGREGATE.body, aggregate=value)))
     yield from _encoding_attacks()
 
 
 def _list_invalid_aggregates() -> Iterator[tuple[str, dict[str, Any]]]:
     used, demoted = ENTRIES
     crowd = [replace(demoted, key=number.to_bytes(32, "big")) for number in range(257)]
-    yield "no entries", {"aggregate": (), "num_tokens": 0}
+    yield "tokens but no entries", {"aggregate": ()}
     yield "too many entries", {"aggregate": crowd, "num_tokens": 0}
     yield "descending keys", {"aggregate": (demoted, used)}
     yield "a key twice", {"aggregate": (used, used), "num_tokens": 2 * used.num_tokens}
     yield "a proof", {"proof": PROOF}
     yield "more tokens than its entries", {"num_tokens": used.num_tokens + 1}
     yield "tokens without updates", {"aggregate": (replace(used, num_updates=0),)}
-    yield (
-        "negative tokens",
-        {"aggregate": (used, replace(demoted, num_updates=1, num_tokens=-used.num_tokens)), "num_tokens": 0},
-    )
-    yield "an unknown field in an entry", {"aggregate": ([*msgspec.structs.astuple(used), 0],)}
+    yield "too many tokens", {"aggregate": (replace(used, num_tokens=(1 << 38) + 1),), "num_tokens": (1 << 38) + 1}
     invalid_values = {
-        "key": (b"", bytes(31), bytes(33), "x" * 32),
-        "seq": (0, (1 << 48) + 1),
+        "seq": (0, (1 << 48) + 1, 1 << 49),
         "round": (0, (1 << 20) + 1),
-        "num_updates": (-1, 128, 1.0),
-        "name": ("x" * 33, "🧠" * 9, b"x"),
-        "reputation": (math.nan, math.inf, 1, None),
-        "is_established": (1, None),
-        "size": (-0.5, 2.0**49, math.nan, math.inf, 1, None),
-        "weight": (-0.5, 1.5, math.nan, 1, None),
+        "num_updates": (128,),
+        "size": (-0.5, math.nan),
+        "weight": (1.01,),
     }
     for field, values in invalid_values.items():
         for value in values:
             yield f"{field} = {value!r:.60}", {"aggregate": (replace(used, **{field: value}),)}
+
+
+def _list_malformed_entries() -> Iterator[tuple[str, object]]:
+    """Yield values of the field `aggregate` that the encoder never writes."""
+    used = ENTRIES[0]
+    valid = encode_entries([used])
+    for length in range(1, len(valid)):
+        yield f"only {length} bytes of an entry", valid[:length]
+    yield "a trailing byte", valid + b"\0"
+    yield "an array of entries", [msgspec.structs.astuple(used)]
+    yield "a name that is not UTF-8", valid[:-1] + b"\xff"
+    numbers = valid[FIXED_FIELDS.size :]
+    yield "a padded number", valid[: FIXED_FIELDS.size] + bytes([0x80 | used.seq, 0]) + numbers[1:]
+    for value in (math.nan, math.inf):
+        yield f"reputation = {value}", FIXED_FIELDS.pack(used.key, value, 1.0, 0) + numbers
+        yield f"encoded size = {value}", FIXED_FIELDS.pack(used.key, 1.0, value, 0) + numbers
 
 
 def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
@@ -107,6 +118,7 @@ def _list_invalid_values() -> dict[str, tuple[Any, ...]]:
         "name": ("x" * 33, b"x", None),
         "loss_change": (math.nan, math.inf, -math.inf, 1, "1"),
         "delay": (math.nan, math.inf, -0.5, 1, "1"),
+        "fragment": (-1, 16, 1.0, None),
     }
 
 

@@ -127,8 +127,7 @@ def _check_tail(change: Change) -> None:
     for work in change.unsealed:
         require(work.invite in rules.created or work.signer in rules.named, 1, "an outsider's update counts")
         require(work.rollback_id == change.seal.reset.rollback_id, 5, "an update from before a rollback counts")
-        is_repeated = (work.signer, work.value) in change.seal.used_values
-        require(not is_repeated, 7, "a sealed or retracted delta counts again for its signer")
+        require(not change.seal.repeats(work), 7, "a sealed or retracted delta counts again for its signer")
         if rules.is_exempt(work):
             continue
         if work.is_aggregate:

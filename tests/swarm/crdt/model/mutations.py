@@ -19,6 +19,7 @@ from spikemesh.swarm.crdt import (
     Roster,
     SignedManifest,
     Update,
+    moderation,
     roster,
 )
 from spikemesh.swarm.roles import admin
@@ -135,6 +136,7 @@ MUTATIONS = {
         Roster, "admits", _refuse_aggregates_with_banned_guests
     ),
     "a guest's aggregates are not retracted": patch.object(Update, "involves", lambda self, keys: self.signer in keys),
+    "a part of a round is removed alone": patch.object(moderation, "_complete_rounds", lambda _, at: list(at)),
     "losing updates do not return": patch.object(RecordSet, "with_manifest", _drop_losing_updates),
     "a retracted delta may be replayed": patch.object(Manifest, "leaves_room_for", _forget_retracted_deltas),
     "updates from before a rollback count": patch.object(Manifest, "leaves_room_for", _ignore_rollbacks),

@@ -27,7 +27,7 @@ INVITES = {"default": DEFAULT, "a": b"invite a", "b": b"invite b"}
 
 
 class Work(NamedTuple):
-    """An update. `value` is its delta, and an aggregate has `guests`."""
+    """An update. `value` is its delta, and an aggregate that ends a round has `guests`."""
 
     id: bytes
     signer: bytes
@@ -36,14 +36,12 @@ class Work(NamedTuple):
     value: int
     rollback_id: int
     clock: int
-
-    @property
-    def is_aggregate(self) -> bool:
-        return bool(self.guests)
+    seq: int
+    is_aggregate: bool
 
     @property
     def trainers(self) -> Set[bytes]:
-        return self.guests or {self.signer}
+        return self.guests if self.is_aggregate else {self.signer}
 
     @property
     def keys(self) -> Set[bytes]:
@@ -125,6 +123,10 @@ class Seal:
     def used_values(self) -> Set[tuple[bytes, int]]:
         return {(work.signer, work.value) for work in self.history if self.reset.removed.get(work.id) != "rolled back"}
 
+    def repeats(self, work: Work) -> bool:
+        """Return whether an update would count a second time. Only aggregates may have equal deltas."""
+        return work.id in self.sealed if work.is_aggregate else (work.signer, work.value) in self.used_values
+
 
 class Rules:
     """What a set of decisions means."""
@@ -178,7 +180,7 @@ class View:
         """Return whether an update belongs in the tail."""
         if work.rollback_id != self.seal.reset.rollback_id:
             return False
-        if work.id in self.seal.reset.removed or (work.signer, work.value) in self.seal.used_values:
+        if work.id in self.seal.reset.removed or self.seal.repeats(work):
             return False
         return self.rules.is_welcome(work) or self.rules.is_exempt(work)
 
@@ -290,12 +292,45 @@ def _list_removed(view: View, action: Action | None, retracted_workers: Set[byte
     ids = [work.id for work in view.log]
     if isinstance(action, Rollback):
         first = ids.index(action.id)
-        new = dict.fromkeys(set(ids) - set(ids[:first]), "rolled back")
+        targets = set(ids) - set(ids[:first])
     elif isinstance(action, Retract):
-        new = dict.fromkeys(action.ids, "retracted")
+        targets = set(action.ids)
     else:
-        new = {work.id: "retracted" for work in view.log if work.keys & retracted_workers}
+        targets = {work.id for work in view.log if _may_hold_work(view, work, retracted_workers)}
+    targets -= view.seal.reset.removed.keys()
+    reason = "rolled back" if isinstance(action, Rollback) else "retracted"
+    new = {other.id: reason for work in view.log if work.id in targets for other in _list_round(view, work)}
     return {**new, **view.seal.reset.removed}
+
+
+def _find_lists(view: View, work: Work) -> tuple[Work | None, Work | None]:
+    """Return the aggregates that end the round before that of the aggregate `work`, and its own round."""
+    lists = {(other.seq, other.id): other for other in view.log if other.signer == work.signer and other.guests}
+    previous = max((order for order in lists if order < (work.seq, work.id)), default=None)
+    own = min((order for order in lists if order >= (work.seq, work.id)), default=None)
+    return lists.get(previous), lists.get(own)
+
+
+def _list_round(view: View, work: Work) -> list[Work]:
+    if not work.is_aggregate:
+        return [work]
+    aggregates = [other for other in view.log if other.is_aggregate and other.signer == work.signer]
+    return [other for other in aggregates if _find_lists(view, other) == _find_lists(view, work)]
+
+
+def _may_hold_work(view: View, work: Work, keys: Set[bytes]) -> bool:
+    if work.signer in keys or not keys or not work.is_aggregate:
+        return work.signer in keys
+    previous, own = _find_lists(view, work)
+    if own is not None and own.guests & keys:
+        return True
+    if previous is None or not previous.guests & keys:
+        return False
+    if own is None:
+        return True
+    # The list of a round during which a guest was banned leaves that guest out.
+    bans = [order for order in view.rules.orders if order.banned & keys]
+    return len(_list_round(view, work)) > 1 and any(own in view.log[ban.num_updates :] for ban in bans)
 
 
 def _restore(view: View, earlier: View) -> tuple[tuple[Work, ...], Mapping[bytes, str]]:

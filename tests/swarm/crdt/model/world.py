@@ -146,9 +146,15 @@ class World:
     # --- Signing
 
     def sign_update(
-        self, node: Node, signer: bytes, invite: bytes | None, value: int, seq: int = 1, guests: Sequence[bytes] = ()
+        self,
+        node: Node,
+        signer: bytes,
+        invite: bytes | None,
+        value: int,
+        seq: int = 1,
+        guests: Sequence[bytes] | None = None,
     ) -> Record:
-        """Return an update that was trained on the model of `node`."""
+        """Return an update that was trained on the model of `node`. With `guests`, even none, it is an aggregate."""
         rollback_id = node.folder.records.manifest.body.rollback_id
         clock = node.folder.records.next_clock
         record = make_record(
@@ -158,10 +164,12 @@ class World:
             delta_hash=value.to_bytes(32, "little"),
             rollback_id=rollback_id,
             clock=clock,
-            **(describe_aggregate(guests) if guests else {}),
+            **({} if guests is None else describe_aggregate(guests)),
         )
         self.records.append(record)
-        self.works[record.id] = Work(record.id, signer, frozenset(guests), invite, value, rollback_id, clock)
+        self.works[record.id] = Work(
+            record.id, signer, frozenset(guests or ()), invite, value, rollback_id, clock, seq, guests is not None
+        )
         return record
 
     def seal(self, node: Node) -> None:

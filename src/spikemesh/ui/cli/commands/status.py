@@ -159,7 +159,8 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
     num_workers = format_count(stats.num_workers, "worker")
     aggregates = ""
     if stats.num_aggregates:
-        aggregates = f"; {stats.num_aggregated_updates} in {format_count(stats.num_aggregates, 'aggregate')}"
+        rounds = format_count(stats.num_aggregator_rounds, "round")
+        aggregates = f"; {stats.num_aggregated_updates} in {rounds} of aggregates"
     yield "updates", f"{stats.num_trained_updates} by {num_workers}, {stats.num_own_updates} yours{aggregates}"
     if stats.workers:
         shares = []
@@ -195,7 +196,7 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
         yield label, f"{name}: {state}" if state else name
 
     if stats.num_averaged or stats.num_waiting or stats.num_discarded:
-        averaged = format_count(stats.num_averaged, "update")
+        averaged = stats.format_records(stats.num_averaged)
         yield (
             "outages",
             f"{averaged} averaged, {stats.num_waiting} waiting, {stats.num_discarded} discarded",
@@ -246,7 +247,7 @@ def _build_resource_rows(stats: NodeStatistics) -> Iterator[tuple[str, str]]:
     if stats.reversible_since_s is not None:
         age = format_duration(max(0.0, time.time() - stats.reversible_since_s))
         is_all = stats.num_reversible >= stats.num_updates
-        reach = "all updates" if is_all else f"the last {format_count(stats.num_reversible, 'update')}"
+        reach = "all updates" if is_all else f"the last {stats.format_records(stats.num_reversible)}"
         yield "rollback", f"this node has the data to undo {reach}, back to {age} ago"
     for bucket in stats.buckets:
         counts = f"{bucket.num_uploaded} records uploaded, {bucket.num_downloaded} downloaded"

@@ -125,6 +125,8 @@ def _describe_removal(preview: Outcome) -> Iterator[str]:
     removed = format_count(preview.num_removed_updates, "update")
     yield f"this removes {removed} ({preview.num_removed_tokens:,} tokens of training) and keeps {preview.num_updates}"
     yield from _describe_removed_guests(preview.removed_guests)
+    if preview.num_unlisted_aggregates:
+        yield f"this also removes {_describe_unlisted(preview)}"
     if preview.num_returned_tokens:
         yield f"this returns {preview.num_returned_tokens:,} tokens to the budget, and their updates stay in the model"
     if (preview.removed_updates or preview.num_returned_tokens) and preview.budget_tokens is not None:
@@ -148,6 +150,10 @@ def _describe_removed_guests(guests: Sequence[GuestWork]) -> Iterator[str]:
     if others := guests[MAX_LISTED_GUESTS:]:
         num_tokens = sum(guest.num_tokens for guest in others)
         yield f"  and {len(others)} more with {num_tokens:,} tokens"
+
+
+def _describe_unlisted(outcome: Outcome) -> str:
+    return f"{format_count(outcome.num_unlisted_aggregates, 'aggregate')} whose guests and tokens are not listed yet"
 
 
 def _describe_changes(outcome: Outcome, verb: str) -> Iterator[str]:
@@ -227,6 +233,8 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
         yield f"returned to the restore point {outcome.restore_point}"
     if outcome.removed_updates:
         yield f"removed {format_count(outcome.num_removed_updates, 'update')}; the model now has {outcome.num_updates}"
+    if outcome.num_unlisted_aggregates:
+        yield f"also removed {_describe_unlisted(outcome)}"
     if outcome.pin is not None:
         yield f"the model from before is pinned as {outcome.pin}, so that you can roll back to it"
         yield f"once you no longer need it, run: spikemesh config {quote_path(folder)} --release-pins"

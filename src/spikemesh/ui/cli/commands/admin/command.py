@@ -250,7 +250,8 @@ def log(
 
     Each row shows who published an update, when, its size, and how it changed the loss. For the built-in model, that is
     in bits per byte (bpb). Pass an update's ID to `spikemesh admin retract` or `spikemesh admin rollback`. An aggregate
-    is the sum of some guests' updates. `--json` lists the node that has published it, and all its guests.
+    is the sum of some guests' updates, and those of one round share a row. `--json` lists the node that has published
+    them, and all their guests.
 
     \b
     Example:
@@ -288,7 +289,9 @@ def _format_row(entry: LogEntry, loss_scale: float, *, measure: bool) -> tuple[o
     worker = entry.worker[:ID_DIGITS]
     name = entry.name
     if entry.guests is not None:  # Next to these names, the signer's key would be taken for a guest's, and banned.
-        worker = f"(aggregate of {format_count(len(entry.guests), 'guest')})"
+        aggregates = "aggregate" if len(entry.aggregates) <= 1 else f"{len(entry.aggregates)} aggregates"
+        guests = format_count(len(entry.guests), "guest") if entry.guests else "unlisted guests"
+        worker = f"({aggregates} of {guests})"
         name = format_names([guest.name or guest.key[:ID_DIGITS] for guest in entry.guests])
     return (
         entry.id[:ID_DIGITS],
@@ -332,7 +335,7 @@ def ban(
     ticket needs a new one. If the invite belongs to one person, ban the invite.
     A node that seals updates or combines those of guests also loses that role.
 
-    Guests' updates are added up in aggregates, which can only be removed as a whole. For a guest or an aggregator,
+    Guests' updates are added up in aggregates, which are removed in whole rounds. For a guest or an aggregator,
     --retract therefore also removes other guests' work, and the command first lists whose.
 
     To undo the damage that an update has done, also use `spikemesh admin rollback`. Only the run's admin can ban.
@@ -362,7 +365,7 @@ def retract(
 
     The command first shows whose work would be lost, and the evaluation loss with and without them. Later
     updates stay. If others have already trained on top of a harmful update, `spikemesh admin rollback` usually gives a
-    better model. Only the run's admin can retract.
+    better model. An aggregate takes the rest of its round with it. Only the run's admin can retract.
 
     \b
     Example:
@@ -395,7 +398,7 @@ def rollback(
     This removes the update and all later ones. The command first shows how much work would be lost, and the evaluation
     loss either way. Workers train the removed tokens again on their own. If someone did harm on purpose, ban them
     first. Only the run's admin can roll back, and `spikemesh status` shows how far. A restore point needs no
-    deltas, and so reaches further.
+    deltas, and so reaches further. Aggregates are removed in whole rounds, even if one began before that update.
 
     \b
     Examples:
