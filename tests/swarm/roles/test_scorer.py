@@ -30,7 +30,7 @@ from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.progress import SILENT, Progress
 from testbed.hang import HANG_S
 from testbed.simulator import VirtualClock
-from testbed.simulator.fixtures import GENESIS, make_identity, peer_id
+from testbed.simulator.fixtures import GENESIS, make_aggregate_update, make_identity, peer_id
 from tests.swarm.node.mesh import Mesh, each_backend
 
 BUDGET = 12
@@ -322,3 +322,14 @@ async def test_a_ban_keeps_the_curve_because_it_keeps_the_model(mesh: Mesh) -> N
     await train(mesh, 0, 1)
     await wait_for_last_point(mesh)
     assert list_tokens(sealer) == [*before, BUDGET + 1]
+
+
+@pytest.mark.genesis(replace(make_genesis(BUDGET), is_public=True, num_fragments=4))
+async def test_point_is_published_although_fragments_change_the_model_without_adding_tokens(mesh: Mesh) -> None:
+    num_scored = itertools.count()
+    node = await mesh.join(0, score=lambda weights, progress: float(1 + next(num_scored)))
+    for seq, guests in enumerate([[peer_id(9)], [], [], []], 1):
+        await node.publish(*make_aggregate_update(0, seq, guests, run_id=mesh.run_id, clock=seq))
+        await mesh.clock.sleep(0.6)  # That is time enough to score, but not to seal.
+    await mesh.wait_until(lambda: list_tokens(node) == [1], timeout_s=300)
+    assert next(num_scored) == 1

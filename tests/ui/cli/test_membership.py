@@ -177,6 +177,32 @@ def test_budget_is_shown_and_changed_without_a_running_node(tmp_path: Path, text
         assert code == 0 and read_budget() == tokens and out.count("that leaves the run") == 1
 
 
+def test_aggregates_of_a_round_are_shown_and_removed_together(tmp_path: Path, text: Path, run: Run) -> None:
+    admin = create_tiny_run(tmp_path / "admin", text, public=True, overrides={"outer.fragments": 4})
+    folder = RunFolder(admin.path)
+    admin.add_aggregator(peer_id(1).hex())
+    with open_stopped_ledger(folder) as ledger:
+        for seq in range(1, 15):
+            guests = [] if seq % 4 else [peer_id(8), peer_id(9)]
+            fields = {"round": (seq + 3) // 4, "clock": seq, "loss_change": -0.25, "run_id": ledger.run_id}
+            record, delta = make_aggregate_update(1, seq, guests, delta=make_noise(folder, 1e-4, seq), **fields)
+            assert ledger.insert([record], {record.body.delta_hash: delta})
+
+    log = admin.log()
+    rows = [(entry.round, len(entry.aggregates), entry.num_tokens, entry.loss_change_nats) for entry in log]
+    assert rows == [(1, 4, 2, -1.0), (2, 4, 2, -1.0), (3, 4, 2, -1.0), (4, 2, 0, -0.5)]
+    assert "(2 aggregates of unlisted guests)" in run("admin", "log", admin.path)[1]
+    assert "this also removes 2 aggregates" in run("admin", "retract", admin.path, log[-1].id)[1]
+    assert "6 in 3 rounds of aggregates" in run("status", admin.path)[1]
+    run("admin", "sync", admin.path)
+    assert admin.log(1) == log[-1:] and admin.log(2) == log[-2:]
+
+    preview = admin.rollback(to_tokens=5, dry_run=True)
+    assert (preview.removed_updates, preview.num_tokens) == (log[2].aggregates + log[3].aggregates, 4)
+    last = admin.log(2, measure=True)[0]
+    assert last.loss_nats - last.loss_change_nats == pytest.approx(preview.loss_after_nats, abs=1e-5)
+
+
 def test_two_hundred_guests_are_listed_briefly_and_retracted_with_their_aggregates(
     tmp_path: Path, text: Path, run: Run
 ) -> None:
