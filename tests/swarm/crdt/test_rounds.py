@@ -41,9 +41,10 @@ def make_fragment(records: RecordSet, signer: bytes, guests: Sequence[bytes]) ->
     worker = derive_aggregate_key(signer)
     seq = records.find_max_seq(worker) + 1
     num_rounds, fragment = divmod(seq - 1, NUM_FRAGMENTS)
+    entries = [make_entry(key, num_rounds + 1) for key in guests]
     return make_aggregate(
         signer,
-        guests if fragment == NUM_FRAGMENTS - 1 else [],
+        entries if fragment == NUM_FRAGMENTS - 1 else [],
         seq,
         round=num_rounds + 1,
         fragment=fragment,
@@ -78,7 +79,7 @@ def test_round_counts_once(steps: tuple[Seal, ...]) -> None:
     assert [records.count_unused(key) for key in (GUS, HAL)] == [0, 0]
     assert apply(records, Seal()).manifest.tallies.workers[derive_aggregate_key(FOUNDER)].num_rounds == 2
 
-    after_gap = make_aggregate(ADA, [make_entry(GUS, seq=5 * NUM_FRAGMENTS)])
+    after_gap = make_aggregate(ADA, [make_entry(GUS, seq=5)])
     assert records.insert([after_gap]).count_unused(GUS) == 2
 
 

@@ -93,7 +93,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         num_updates: The number of its updates that are part of the model, including those in aggregates.
         num_tokens: The number of tokens that it reports for these updates.
         num_removed: The number of its updates that were retracted or rolled back.
-        num_unused: For a guest, how many of its rounds were lost or rejected before the last one in an aggregate.
+        num_unused: For a guest, how many of its updates were lost or rejected before the last one in an aggregate.
         last_time_s: Unix time of its last update, or else of its last aggregate, if any.
         reputation: For a guest, the moving average of its updates' scores, as the newest aggregate that lists it
             reports. It is near 0 for noise.

@@ -322,13 +322,12 @@ class RecordSet:
         return max(seqs, default=0)
 
     def count_unused(self, key: bytes) -> int:
-        """Return how many of a guest's rounds up to `find_max_seq` have no credit, besides those that were removed.
+        """Return how many of a guest's updates up to `find_max_seq` have no credit, besides those that were removed.
 
         A guest numbers its updates in order, so every node can count the gaps, whatever has caused them.
         """
-        num_rounds = self.find_max_seq(key) // self.num_fragments
         num_removed = sum(tally.num_removed for tally in self.list_tallies(key))
-        return max(0, num_rounds - self.count_credit(key).num_updates - num_removed)
+        return max(0, self.find_max_seq(key) - self.count_credit(key).num_updates - num_removed)
 
     def _publishes_directly(self, key: bytes) -> bool:
         """Return whether `key` has published as a member. No aggregator can then use up its numbers by listing it."""

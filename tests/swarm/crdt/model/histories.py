@@ -108,14 +108,16 @@ class _Story:
             self.world.seal(self.rng.choice(sealers))
 
     def publish_aggregate(self) -> None:
-        """Let two nodes sign a part of a round of aggregates. A dishonest node does so even if it is no aggregator."""
+        """Let two nodes sign an aggregate of some guests. A dishonest node does so even if it is no aggregator."""
         for node in self.rng.sample(self.nodes, 2):
             if node.is_sealer or node in self.dishonest:
-                for _ in range(self.rng.randint(1, 2)):
-                    guests = self.rng.sample(GUESTS, self.rng.choice([0, 0, 1, 2]))
-                    seq = 1 + node.folder.records.find_max_seq(derive_aggregate_key(node.key))
-                    record = self.world.sign_update(node, node.key, None, self.draw_delta(), seq, guests)
-                    self.world.offer_record(node, record, is_own=True)
+                guests = self.rng.sample(GUESTS, self.rng.randint(1, 2))
+                delta = self.draw_delta()
+                if delta % 2:  # It leaves its guests to a later aggregate.
+                    guests = []
+                seq = 1 + node.folder.records.find_max_seq(derive_aggregate_key(node.key))
+                record = self.world.sign_update(node, node.key, None, delta, seq, guests)
+                self.world.offer_record(node, record, is_own=True)
 
     def partition(self) -> None:
         shuffled = self.rng.sample(self.nodes, len(self.nodes))
