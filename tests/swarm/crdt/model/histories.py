@@ -6,7 +6,7 @@ import random
 from collections import Counter
 from itertools import pairwise
 
-from spikemesh.swarm.crdt import History, Manifest, Record, Removal
+from spikemesh.swarm.crdt import History, Manifest, Record, Removal, derive_aggregate_key
 from spikemesh.swarm.crdt.moderation import (
     Action,
     AddInvite,
@@ -112,7 +112,11 @@ class _Story:
         for node in self.rng.sample(self.nodes, 2):
             if node.is_sealer or node in self.dishonest:
                 guests = self.rng.sample(GUESTS, self.rng.randint(1, 2))
-                record = self.world.sign_update(node, node.key, None, self.draw_delta(), guests=guests)
+                delta = self.draw_delta()
+                if delta % 2:  # It leaves its guests to a later aggregate.
+                    guests = []
+                seq = 1 + node.folder.records.find_max_seq(derive_aggregate_key(node.key))
+                record = self.world.sign_update(node, node.key, None, delta, seq, guests)
                 self.world.offer_record(node, record, is_own=True)
 
     def partition(self) -> None:
