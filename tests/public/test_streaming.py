@@ -225,6 +225,7 @@ async def test_decision_in_the_middle_of_a_round_costs_only_the_work_that_it_rem
     before = guest.num_credited_steps
     await mesh.clock.sleep(INTERVAL_S)
 
+    assert (other.node.id in list_aggregates(founder)[-1].counts) == (action != "ban")
     num_credited = guest.num_credited_steps - before
     if action == "rollback":  # Only the last fragment counts, with the steps since then.
         assert 0 < num_credited <= INTERVAL_S / STEP_S / NUM_FRAGMENTS
@@ -232,7 +233,6 @@ async def test_decision_in_the_middle_of_a_round_costs_only_the_work_that_it_rem
         assert num_credited == pytest.approx(count_steps_per_round(), abs=2)
     await mesh.clock.sleep(2 * ROUND_S)
     assert Counter(each.fragment for each in list_aggregates(founder)[-6:]) == {0: 2, 1: 2, 2: 2}
-    assert (other.node.id in list_aggregates(founder)[-1].counts) == (action != "ban")
 
 
 @pytest.mark.genesis(make_streaming_genesis(budget_tokens=400 * STEP_TOKENS, round_tokens=100 * STEP_TOKENS))

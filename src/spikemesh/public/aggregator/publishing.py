@@ -70,6 +70,7 @@ class Publisher:
         is_removed = self._last is not None and (latest is None or latest.seq < self._last.seq)
         if is_removed or self.moderation.num_discarded > old.num_discarded:
             self._credit.clear()
+        self._credit.drop(self.moderation.banned)  # All nodes would warn about an aggregator that still credits them.
         return old
 
     def find_reason_to_withhold(self) -> str | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from statistics import fmean
 
 from msgspec.structs import replace
@@ -36,6 +36,10 @@ class RoundCredit:
         for entries in self._entries.values():
             copied.add(entries)
         return copied
+
+    def drop(self, keys: Set[bytes]) -> None:
+        for key in keys & self._entries.keys():
+            del self._entries[key]
 
     def clear(self) -> None:
         self._entries.clear()
