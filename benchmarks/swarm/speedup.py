@@ -2,14 +2,16 @@
 
 The *speedup* is the time that one tuned AdamW worker needs for the swarm's loss, over the swarm's time. All steps count
 as equally long, and waiting counts as time. The swarms are emulated with the product's worker and aggregator code.
-Guests have three aggregators that screen them, and each aggregate arrives a quarter of a round late. The parts are:
+Guests have one aggregator that screens them. They send eight fragments, with the delay that the simulator gives for 50
+guests of `1b` (`public_run --part delay`). The parts are:
 
     short                16 members, and 4, 16 and 64 guests, for 20 rounds on `dict-gcide` (20 CPU minutes)
     spiking              1, 4 and 32 guests for 240 rounds on the books, with 0.2 M parameters (an hour)
-    transformer          the same with a transformer (45 minutes)
+    spiking.crowd        128 guests for 120 rounds (an hour)
+    transformer          the same as `spiking` with a transformer (45 minutes)
     SETUP.peers          the largest swarm against a lone worker with Muon, and a data-parallel cluster
-    SETUP.late           the largest swarm, whose aggregates arrive a whole round late
-    processes            six real guest processes, against their emulation (5 minutes)
+    SETUP.late           the largest swarm without fragments, whose aggregates then arrive a whole round late
+    processes            six real guest processes on shaped links, against their emulation (20 minutes, as root)
 
 SETUP is `short` or `spiking`. Each of these parts trains for up to an hour more.
 
@@ -36,6 +38,12 @@ from benchmarks.swarm.speedup_parts.setups import MUON, SHORT, SHORT_MEMBERS, SP
 from spikemesh.public.protocol import Rejection
 
 BPB = "bits per byte"
+
+WHOLE_MODEL_DELAY = 1.0
+"""The simulated delay of 50 guests of `1b` in version 3.0, which had no fragments."""
+
+TARGETS = {("spiking", "guests32"): 15.0, ("short", "guests64"): 6.0}
+"""The speedups that some swarms should reach, by their setup and name."""
 
 
 def make_lone_curve(
@@ -70,10 +78,11 @@ def report_swarm(report: Report, lab: Lab, run: SwarmRun, curve: LoneCurve) -> f
     note = f"{result['num_parameters']:,} parameters; {result['commit']}, {result['cpu']}"
     report.record(f"{run.name}.loss", result["loss"], BPB, note=note)
     speedup = compute_speedup(result, curve)
-    report.record(f"{run.name}.speedup", speedup, "times", note="over one tuned AdamW worker")
+    target = TARGETS.get((run.setup.name, run.name))
+    report.at_least(f"{run.name}.speedup", speedup, "times", target=target, note="over one tuned AdamW worker")
     if counts := result["honest"]:
         num_in_time = sum(counts.values()) - counts.get(Rejection.FINISHED, 0)
-        note = f"of the updates that arrived before the budget was spent: {counts}"
+        note = f"of the fragments that arrived before the budget was spent: {counts}"
         used_percent = 100 * counts.get("used", 0) / num_in_time
         report.record(f"{run.name}.used", used_percent, "%", note=note)
     return speedup
@@ -129,7 +138,13 @@ def measure_peers(setup: Setup, report: Report, lab: Lab) -> None:
 
 
 def measure_late(setup: Setup, report: Report, lab: Lab) -> None:
-    report_swarm(report, lab, replace(get_largest_swarm(setup), delay=1.0, label="late"), make_adamw_curve(lab, setup))
+    run = replace(get_largest_swarm(setup), fragments=1, delay=WHOLE_MODEL_DELAY, label="late")
+    report_swarm(report, lab, run, make_adamw_curve(lab, setup))
+
+
+def measure_crowd(report: Report, lab: Lab) -> None:
+    run = SwarmRun(setup=replace(SPIKING, rounds=120), workers=128)
+    report_swarm(report, lab, run, make_adamw_curve(lab, SPIKING))
 
 
 PARTS: dict[str, Callable[[Report, Lab], None]] = {
@@ -137,6 +152,7 @@ PARTS: dict[str, Callable[[Report, Lab], None]] = {
     "short.peers": partial(measure_peers, SHORT),
     "short.late": partial(measure_late, SHORT),
     "spiking": partial(measure_long, SPIKING),
+    "spiking.crowd": measure_crowd,
     "spiking.peers": partial(measure_peers, SPIKING),
     "spiking.late": partial(measure_late, SPIKING),
     "transformer": partial(measure_long, TRANSFORMER),

@@ -18,8 +18,8 @@ PANELS = {
 }
 
 SERIES = {
-    "guests": {"label": "guests, delay of 1/4 round", "color": "#c2410c", "marker": "o"},
-    "guests_late": {"label": "guests, delay of 1 round", "color": "#7e22ce", "marker": "v", "linestyle": ""},
+    "guests": {"label": "guests", "color": "#c2410c", "marker": "o"},
+    "guests_late": {"label": "guests without fragments", "color": "#7e22ce", "marker": "v", "linestyle": ""},
     "members": {"label": "members", "color": "#2a6fc9", "marker": "s", "linestyle": ""},
     "cluster": {"label": "data-parallel cluster", "color": "#444444", "marker": "^", "linestyle": ""},
 }
@@ -45,6 +45,8 @@ def _read_speedups(setup: str) -> dict[str, dict[int, float]]:
     """Return the speedups of one setup, by the name of a series and then by the number of workers."""
     speedups: dict[str, dict[int, float]] = {series: {} for series in SERIES}
     for path in RESULTS.glob(f"speedup.{setup}*.json"):
+        if path.stem.endswith(".crowd"):  # That run has fewer rounds than the others of its panel.
+            continue
         for line in json.loads(path.read_text())["results"]:
             if match := re.fullmatch(r"([a-z]+)(\d+)(_late|)\.speedup", line["name"]):
                 speedups[match[1] + match[3]][int(match[2])] = line["value"]

@@ -32,7 +32,7 @@ TRANSFORMER_GUESTS = SwarmRun(setup=TRANSFORMER, workers=32, overrides={"train.l
 MUON = {"train.optimizer": "muon"}
 
 SHORT_MEMBERS = SwarmRun(
-    setup=SHORT, workers=16, aggregators=0, delay=0.1, overrides=MUON | {"train.learning_rate": 0.03}
+    setup=SHORT, workers=16, aggregators=0, fragments=1, delay=0.1, overrides=MUON | {"train.learning_rate": 0.03}
 )
 """Members send the largest quarter of their changes. An update reaches the others in about one step.
 

@@ -113,8 +113,10 @@ class LossTest:
         """Build the aggregate of the `shares`, each times `boost`, and measure it."""
         deltas = [share.delta for share in shares.values()]
         factors = [boost * share.factor for share in shares.values()]
-        aggregate = self.compute_aggregate(WeightedSum(deltas, factors), length)
+        return self.measure(self.compute_aggregate(WeightedSum(deltas, factors), length))
 
+    def measure(self, aggregate: Aggregate) -> Trial:
+        """Measure an aggregate on a fresh sample."""
         # An aggregate holds only a part of its step. The rest follows later, when these guests may have left.
         thetas = [self.theta, self._move(aggregate.change), self._move(aggregate.step)]
         before, with_aggregate, with_step = self.model.compare_losses(thetas)

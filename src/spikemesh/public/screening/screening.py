@@ -250,6 +250,9 @@ class Screening:
         )
         test = LossTest(self._model, theta, fragment.span, len(self._fragments), compute_aggregate)
         trial = test.try_aggregate(shares)
+        if trial.is_harmful:
+            # One of a few hundred samples says so by chance, and a false alarm can cost guests their standing.
+            trial = test.measure(trial.aggregate)
         if not trial.is_harmful:
             return trial, add_demoted(entries, cohort.reputations)
 
