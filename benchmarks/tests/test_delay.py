@@ -35,5 +35,5 @@ def test_each_cost_adds_to_the_delay() -> None:
 
 
 def test_costs_can_be_measured(tmp_path: Path) -> None:
-    costs = measure_host_costs(load_preset("tiny"), tmp_path)
+    costs, _ = measure_host_costs(load_preset("tiny"), 2, tmp_path)
     assert min(costs.merge_s, costs.publish_s, costs.rebase_s) > 0

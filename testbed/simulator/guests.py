@@ -167,6 +167,7 @@ class SimulatedGuest:
             delta_bytes=len(delta),
             seq=seq,
             round=seq,
+            clock=ledger.records.next_clock,
             num_tokens=ledger.genesis.round_tokens or 1,
             name=node.name,
             fragment=fragment,

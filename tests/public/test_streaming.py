@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -12,7 +13,9 @@ from msgspec.structs import replace
 
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.public.fragments import split_model
-from spikemesh.public.protocol import Rejection
+from spikemesh.public.protocol import Receipt, Rejection
+from spikemesh.public.screening.cohort import Submitted
+from spikemesh.public.screening.screening import Screening
 from spikemesh.public.status import describe_guest
 from spikemesh.run.folder import OPTIMIZER
 from spikemesh.swarm.codec import open_delta
@@ -190,6 +193,92 @@ async def test_killed_aggregator_costs_at_most_a_round_of_credit(
     assert all(record.share for record in founder.ledger.records.iter_newest(100))
 
 
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_restarted_aggregator_does_not_merge_a_fragment_again(
+    mesh: Mesh, model: QuadraticModel, is_killed: bool
+) -> None:
+    founder = await mesh.join(0, screening=model.screening)
+    guest = SimulatedGuest(await mesh.join(10, invite=None), model, signal=SIGNAL)
+    await mesh.clock.sleep(INTERVAL_S - 1)
+    await guest.submit(fragment=0)
+    await mesh.clock.sleep(1.5)
+    assert len(list_aggregates(founder)) == 1 and get_guest(guest.node).outbox.unsent
+    if not is_killed:
+        await founder.extension.hand_over()
+    await mesh.stop(0)
+
+    founder = await mesh.join(0, screening=model.screening)
+    await mesh.wait_until(lambda: not get_guest(guest.node).outbox.unsent, timeout_s=ROUND_S)
+    await guest.submit(fragment=1)
+    await mesh.clock.sleep(2 * ROUND_S)
+    changes = [each.fragment for each in list_aggregates(founder) if each.loss_change is not None]
+    assert changes == [0, 1]
+
+
+async def test_cohort_that_cannot_be_screened_is_dropped_at_its_second_turn(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    close_cohort = Screening.close_cohort
+    poisoned = list[Update]()
+    failures = list[float]()
+
+    def fail_on_one_cohort(screening: Screening, updates: list[Submitted], *args: Any, **options: Any) -> Any:
+        if not poisoned:
+            poisoned.append(updates[0].update)
+        if updates[0].update in poisoned:
+            failures.append(mesh.clock.monotonic_s())
+            raise MemoryError
+        return close_cohort(screening, updates, *args, **options)
+
+    monkeypatch.setattr(Screening, "close_cohort", fail_on_one_cohort)
+    founder, _ = await start(mesh, model, tmp_path, steps_s=(STEP_S,))
+    await mesh.clock.sleep(15 * ROUND_S)
+    assert len(failures) <= 2
+    assert [each.fragment for each in list_aggregates(founder)[-3:]].count(0) == 1
+
+
+async def test_key_that_always_has_noise_waiting_loses_its_slot(mesh: Mesh, model: QuadraticModel) -> None:
+    founder = await mesh.join(0, screening=model.screening)
+    hostile = SimulatedGuest(await mesh.join(10, invite=None), model, signal=-SIGNAL)
+    holders = get_aggregator(founder).queue.slots.holders
+    has_slot = []
+    await mesh.clock.sleep(INTERVAL_S + 1)
+    for _ in range(4):
+        await hostile.submit(fragment=0)
+        await mesh.clock.sleep(2 * INTERVAL_S - 1 + 1e-3)
+        has_slot.append(hostile.node.id in holders)
+        await mesh.clock.sleep(INTERVAL_S + 1 - 1e-3)
+    assert has_slot[0] and not all(has_slot)
+
+
+async def test_guest_is_told_if_most_of_its_fragments_are_rejected(mesh: Mesh, model: QuadraticModel) -> None:
+    await mesh.join(0, screening=model.screening)
+    guest = SimulatedGuest(await mesh.join(10, invite=None), model, signal=SIGNAL)
+    for _ in range(3):
+        await guest.submit(fragment=0)
+        await guest.submit(fragment=1, delta_bytes=1000)  # That is too large.
+        await guest.submit(fragment=2, delta_bytes=1000)
+        await mesh.clock.sleep(ROUND_S)
+    await mesh.clock.sleep(INTERVAL_S)
+    assert guest.num_used == 3 and describe_guest(get_guest(guest.node)).notices
+
+
+async def test_latency_does_not_make_a_guest_late(mesh: Mesh, model: QuadraticModel, tmp_path: Path) -> None:
+    founder, (guest,) = await start(mesh, model, tmp_path, steps_s=(0.1,))
+    contact = get_guest(guest.node)._contact
+    ask = contact.ask
+
+    async def ask_slowly(*arguments: Any) -> Receipt | None:
+        await asyncio.sleep(INTERVAL_S / 10)
+        receipt = await ask(*arguments)
+        await asyncio.sleep(INTERVAL_S / 10)
+        return receipt
+
+    contact.ask = ask_slowly
+    await mesh.clock.sleep(5 * ROUND_S + 1)
+    assert [each.fragment for each in list_aggregates(founder)[-12:]] == [0, 1, 2] * 4
+
+
 async def test_guest_saves_its_state_only_when_it_stops(mesh: Mesh, model: QuadraticModel, tmp_path: Path) -> None:
     _, (guest,) = await start(mesh, model, tmp_path, steps_s=(STEP_S,))
     states = tmp_path / "10" / OPTIMIZER
@@ -202,6 +291,8 @@ async def test_guest_saves_its_state_only_when_it_stops(mesh: Mesh, model: Quadr
     await asyncio.sleep(STEP_S / 2)
     np.testing.assert_allclose(again.trainer.live - again.trainer.base, local_update, atol=1e-6)
     await mesh.clock.sleep(INTERVAL_S)
+    claimed_steps = get_guest(guest.node).outbox.newest.body.num_tokens / STEP_TOKENS
+    assert claimed_steps == pytest.approx(count_steps_per_round(), abs=3)
     assert not list(states.iterdir()), "after a crash, that state would send the same changes again"
     await mesh.clock.sleep(2 * ROUND_S)
     statistics = describe_guest(get_guest(guest.node))

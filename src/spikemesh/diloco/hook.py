@@ -30,6 +30,7 @@ from spikemesh.errors import UpdateWithheld
 
 if TYPE_CHECKING:
     from spikemesh.diloco.learner import Learner, RoundSnapshot
+    from spikemesh.diloco.outer.optimizer import State
     from spikemesh.diloco.outer.result import StepReport
     from spikemesh.diloco.policy import Wait
     from spikemesh.diloco.rounds.worker import Worker
@@ -183,12 +184,16 @@ class StepHook:
         theta = self._rounds.start()
         if theta is not None:
             self._learner.outer.rebase(theta)
-            is_restored = self._rounds.restore_state(self._learner.load_state)
+            is_restored = self._rounds.restore_state(self._load_state)
             if not is_restored:
                 self._learner.reset(theta)
             del theta  # Otherwise these weights would be kept for as long as training is paused.
         self.job = self._start_job(self._start_round())
         self.sync()
+
+    def _load_state(self, state: State) -> None:
+        self._learner.load_state(state)
+        self._rounds.policy.load_state(state)
 
     def wait_for_next_step(self) -> bool:
         """Block until the loop may take a step. Return False if training is over.
@@ -283,7 +288,7 @@ class StepHook:
             self._rounds.policy.note_weights(self._rounds.records)
             self.is_publishing = False
         elif job_result is JobResult.SAVE_AND_STOP and self._learner.saves_state:
-            self._rounds.save_progress(self._learner.state())
+            self._rounds.save_progress({**self._learner.state(), **self._rounds.policy.state()})
         self._rebase_timer.stop()
         self._has_started = True
         self.is_done = job_result is not JobResult.CONTINUE

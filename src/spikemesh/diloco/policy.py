@@ -13,13 +13,14 @@ from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, DuplicateKey, StoreCorrupt
 from spikemesh.notices import Code, Notice
-from spikemesh.swarm.codec import sign_record
+from spikemesh.swarm.codec import Tensors, sign_record
 from spikemesh.swarm.crdt import Record, RecordSet, Update
 from spikemesh.swarm.node import Node
 from spikemesh.utils.files.scratch import Blob
 
 if TYPE_CHECKING:
     from spikemesh.diloco.learner import Learner, RoundSnapshot
+    from spikemesh.diloco.outer.optimizer import State
     from spikemesh.diloco.outer.result import RoundResult
 
 COPY_CHECK_UPDATES = 1024
@@ -91,6 +92,14 @@ class RoundPolicy(Protocol):
 
     async def publish(self, update: Update, delta: Blob) -> None:
         """Sign an update, store it durably, and send it on its way without waiting for other nodes."""
+
+    def state(self) -> Tensors:
+        """Return what the policy needs to continue in the middle of a round. It is saved when training stops."""
+        return {}
+
+    def load_state(self, state: State) -> None:
+        """Restore `state()`, if `state` has that."""
+        return None
 
     # --- What the loop does
 

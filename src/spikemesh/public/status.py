@@ -76,7 +76,8 @@ def _estimate_credit_in_s(guest: Guest, *, has_pending: bool) -> float | None:
 
 
 def describe_aggregator(aggregator: Aggregator, node: Node) -> AggregatorStatistics:
-    """Return how the aggregator of `node` serves its guests."""
+    """Return how the aggregator of `node` serves its guests. A round's fragments count as one update."""
+    records = node.ledger.records
     guests = aggregator.guests
     newest_first = reversed(aggregator.queue.log.screened.items())
     screened = []
@@ -87,12 +88,11 @@ def describe_aggregator(aggregator: Aggregator, node: Node) -> AggregatorStatist
                 id=key.hex(),
                 name=found.name,
                 reputation=guests[key].reputation if key in guests else 0.0,
-                num_rejected=found.num_updates,
+                num_rejected=math.ceil(found.num_updates / records.num_fragments),
                 reason=str(found.reason),
                 is_current=found.is_current,
             )
         )
-    records = node.ledger.records
     aggregate_key = derive_aggregate_key(node.id)
     num_sealed = sum(tally.num_updates for tally in records.list_tallies(aggregate_key))
     num_unsealed = sum(record.body.worker == aggregate_key for record in records.unsealed.values())
@@ -109,8 +109,8 @@ def describe_aggregator(aggregator: Aggregator, node: Node) -> AggregatorStatist
         num_aggregates=num_sealed + num_unsealed,
         round_s=aggregator.schedule.round_s,
         round_left_s=aggregator.schedule.compute_remaining_s(len(aggregator.schedule.fragments) - 1),
-        num_recent=log.recent.total(),
-        num_recent_used=log.recent[None],
+        num_recent=math.ceil(log.recent.total() / records.num_fragments),
+        num_recent_used=math.ceil(log.recent[None] / records.num_fragments),
         is_recent_established=log.is_recent_established,
         main_reason=next(reasons, ""),
         screened=tuple(screened),

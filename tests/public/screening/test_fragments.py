@@ -72,7 +72,7 @@ def send_copy(run: ToyRun, changes: dict[int, Floats], span: slice) -> Floats:
     return changes[0][span]
 
 
-@pytest.mark.parametrize(("forge", "num_honest"), [(send_noise, 0), (send_noise, 1), (send_copy, 0)])
+@pytest.mark.parametrize(("forge", "num_honest"), [(send_noise, 0), (send_noise, 1), (send_copy, 0), (send_copy, 2)])
 def test_key_that_stops_training_is_rejected_even_with_one_good_fragment(
     run: ToyRun, forge: Callable[[ToyRun, dict[int, Floats], slice], Floats], num_honest: int
 ) -> None:
@@ -81,7 +81,7 @@ def test_key_that_stops_training_is_rejected_even_with_one_good_fragment(
         changes = train_all(run)
         changes[SUSPECT][span] = forge(run, changes, span)
         outcomes = close_round(run, changes)
-    assert None not in outcomes[SUSPECT]
+    assert None not in outcomes[SUSPECT][num_honest:]
     assert all(outcomes[guest] == [None] * NUM_FRAGMENTS for guest in HONEST)
 
 

@@ -150,7 +150,7 @@ def test_a_new_key_is_suspected_by_its_scaled_update(run: ToyRun) -> None:
     run.establish([0])
     cohort = [submit_poison(run, 0, 1000), submit_poison(run, 1, 600), *submit_safely(run, size=2)]
     run.walls = [run.walls[0] + run.walls[1]]
-    script_losses(run, [1.1] * 4, [1.0] * 4)
+    script_losses(run, [1.1] * 4, [1.1] * 4, [1.0] * 4)
     assert run.close(cohort).rejections == (Rejection.HARMFUL, None, None, None)
 
 
@@ -171,7 +171,7 @@ def test_the_largest_update_is_suspected_if_the_step_breaks_the_model(run: ToyRu
 def test_a_suspect_is_blamed_only_if_the_others_clearly_do_far_less_harm(
     run: ToyRun, others: list[float], num_blamed: int
 ) -> None:
-    script_losses(run, [1.1] * 4, others, [1.0] * 4)
+    script_losses(run, [1.1] * 4, [1.1] * 4, others, [1.0] * 4)
     assert run.close(run.submit_all(range(2))).rejections.count(Rejection.HARMFUL) == num_blamed
 
 
@@ -180,10 +180,11 @@ def test_a_suspect_is_blamed_only_if_the_others_clearly_do_far_less_harm(
     [
         ([[1.001] * 4], 1),
         ([[3.0, 0.1, 2.0, 0.1]], 1),
+        ([[1.1] * 4, [1.0] * 4], 1),  # A second sample does not confirm the rise.
         ([[1.003] * 4], 1 / 2),
-        ([[1.03] * 4] * 2 + [[1.01] * 4], 1 / 4),
-        ([[1.03] * 4] * 3 + [[1.01] * 4], 1 / 16),
-        ([[1.03] * 4] * 4 + [[1.01] * 4], 1 / 64),
+        ([[1.03] * 4] * 3 + [[1.01] * 4], 1 / 4),
+        ([[1.03] * 4] * 4 + [[1.01] * 4], 1 / 16),
+        ([[1.03] * 4] * 5 + [[1.01] * 4], 1 / 64),
     ],
 )
 def test_a_step_is_shortened_until_its_rise_is_small_or_may_be_chance(
@@ -195,7 +196,7 @@ def test_a_step_is_shortened_until_its_rise_is_small_or_may_be_chance(
 
 @pytest.mark.parametrize("loss", [-1000.0, 1000.0])
 def test_a_rise_is_relative_to_the_magnitude_of_the_loss(run: ToyRun, loss: float) -> None:
-    trials = [[np.full(4, loss), *[np.full(4, loss + rise)] * 2] for rise in (3, 1)]
+    trials = [[np.full(4, loss), *[np.full(4, loss + rise)] * 2] for rise in (3, 3, 1)]
     assert (
         run.close([run.submit(0)], run.make_aggregator(compare_losses=mock.Mock(side_effect=trials))).step_length == 0.5
     )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from spikemesh.lm.plan.aggregator import estimate_device_s, estimate_host_s
+from spikemesh.lm.plan.aggregator import count_fragments, estimate_device_s, estimate_host_s
 from spikemesh.lm.plan.rules_of_thumb import guess_flop_per_s, guess_tokens_per_s
 from spikemesh.lm.plan.speedups import MIN_ROUNDS
 from spikemesh.lm.presets import Preset
@@ -17,7 +17,7 @@ from spikemesh.public.limits import CLOSING_SHARE
 from spikemesh.run.config.link import Link
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.swarm.codec.records import ROUND_S_RANGE
-from spikemesh.swarm.crdt.aggregates import MIN_ROUND_S
+from spikemesh.swarm.crdt.aggregates import MIN_FRAGMENT_S, MIN_ROUND_S
 from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
 
 FLOOR_S = 30.0
@@ -53,7 +53,7 @@ def list_min_rounds_s(preset: Preset, link: Link, num_guests: int) -> dict[str, 
     # A trial that is over within hours uses up nobody's monthly traffic, and would have too few rounds with the floor.
     duration_s = preset.train.budget_tokens / (num_guests * tokens_per_s)
     floor_s = min(FLOOR_S, duration_s / MIN_ROUNDS)
-    min_rounds_s["floor"] = max(MIN_ROUND_S, floor_s)
+    min_rounds_s["floor"] = max(MIN_ROUND_S, MIN_FRAGMENT_S * count_fragments(preset), floor_s)
     return min_rounds_s
 
 

@@ -64,7 +64,7 @@ class Aggregator:
         self._screening: RunScreening | None = None  # Most nodes never need one.
         self._lock = asyncio.Lock()
         self._is_running = False
-        self._has_cohort_failed = False
+        self._failed_fragments = set[int]()  # Those whose waiting cohort could not be screened.
         self._member_bytes = 0  # The size of the members' updates that have arrived during this round.
         genesis = context.ledger.genesis
         fragments = split_model(genesis.tensors, genesis.num_fragments)
@@ -145,6 +145,8 @@ class Aggregator:
         is_discarded = self._publisher.moderation.num_discarded > old.num_discarded
         for update in self.queue.waiting:
             rejection = Rejection.ROLLED_BACK if is_discarded else find_rejection(update, context.ledger.records)
+            if rejection is Rejection.COPY and len(self.schedule.fragments) > 1:
+                rejection = Rejection.WITHHELD  # It has waited for so long that its guest's next update is listed.
             if rejection is not None:
                 self.queue.judge(update, rejection)
         return screening
@@ -232,6 +234,7 @@ class Aggregator:
     async def _close(self, screening: RunScreening, cohort: Sequence[QueuedUpdate]) -> bool:
         context = self._context
         replica = context.ledger.replica
+        index = cohort[0].update.fragment
         rejections: Sequence[Rejection | None] = [None] * len(cohort)
         scaled_down = set[bytes]()
         has_published = False
@@ -240,8 +243,8 @@ class Aggregator:
         except MEASURING_ERRORS as error:
             self._report_outage(error)
             # The cohort waits for the end of the outage, but only once, in case the cohort itself is the cause.
-            if not self._has_cohort_failed:
-                self._has_cohort_failed = True
+            if index not in self._failed_fragments:
+                self._failed_fragments.add(index)
                 return False
             self._report_withheld("screening its updates failed twice")
         else:
@@ -253,14 +256,13 @@ class Aggregator:
                 context.events.emit(_describe_short_step(closed.step_length))
             if closed.entries:
                 publish = self._publisher.publish_aggregate
-                index = cohort[0].update.fragment
                 has_published = await context.admission.change(publish, closed, index, replica.records, self.guests)
                 if not has_published:
                     cause = self._publisher.find_reason_to_withhold()
                     self._report_withheld(cause or "this node's ledger did not accept it")
                     await context.offload(screening.clear_remainder)
 
-        self._has_cohort_failed = False
+        self._failed_fragments.discard(index)
         harmful_keys = []
         for queued, rejection in zip(cohort, rejections, strict=True):
             reason = rejection

@@ -99,6 +99,7 @@ class GuestQueue:
         self._peers = node.peers
         self._schedule = schedule
         self._get_guests = get_guests
+        self._last_before_start = node.ledger.records.get_latest(derive_aggregate_key(node.id))
         self._member_bytes = 0.0
         self.slots = Slots(link, self._read_traffic(), secret, self.is_established)
         self._num_attempts = [Counter[bytes]() for _ in schedule.fragments]
@@ -196,6 +197,9 @@ class GuestQueue:
             return self._make_receipt(key, "later")
         if not self.slots.take(key) or self._count_next_cohort(index) >= MAX_AGGREGATE_ENTRIES:
             return self._make_receipt(key, "full")
+        if self._may_be_merged(update):
+            self.log.add(update, Rejection.WITHHELD)
+            return self._make_receipt(key, "judged")
         self._num_attempts[index][key] += 1
         self.downloading[key] = update
         # A flood may have pushed the guest out of the table of peers, but its connection is still open.
@@ -203,6 +207,17 @@ class GuestQueue:
         source = PeerAddress(id=key) if peer is None else peer.address
         self._requests.put_nowait((update, source))
         return self._make_receipt(key, "downloading")
+
+    def _may_be_merged(self, update: Update) -> bool:
+        """Return whether this node may have used a fragment before it restarted, without the guest learning of that.
+
+        Only a round's list says whose work it holds, and not in which fragments. A guest has one fragment on offer at a
+        time, so only its first one after the restart is in doubt.
+        """
+        last = self._last_before_start
+        if last is None or len(self.cohorts) == 1 or update.clock > last.clock:
+            return False
+        return not self.log.get_outcomes(update.signer) and not self._get_held(update.signer)
 
     def _count_next_cohort(self, index: int) -> int:
         num_waiting = sum(not self._is_closing(key, index) for key in self.cohorts[index])
@@ -336,7 +351,8 @@ class GuestQueue:
     def end_closing(self, index: int) -> None:
         """Let each key try again to deliver the fragment `index`, whose cohort has closed."""
         self._closing = set()
-        self._num_attempts[index] = Counter(key for key in self._get_delivering() if index in self._get_held(key))
+        downloading = [key for key, update in self.downloading.items() if update.fragment == index]
+        self._num_attempts[index] = Counter({*downloading, *self.cohorts[index]})
 
     def end_round(self, member_bytes: int) -> None:
         """Give out the free slots. `member_bytes` is the size of the members' updates since the last call."""
@@ -346,11 +362,9 @@ class GuestQueue:
             self._tasks[key].cancel()
             del self._num_attempts[self.downloading[key].fragment][key]
         self._member_bytes += MEMBER_TRAFFIC_RATE * (member_bytes - self._member_bytes)
-        self.slots.end_round(self._read_traffic(), self._get_delivering().difference(canceled_keys))
+        # A fragment that waits does not protect a slot, because any key can always have one that does.
+        self.slots.end_round(self._read_traffic(), self.downloading.keys() - canceled_keys)
         self.log.end_round()
-
-    def _get_delivering(self) -> set[bytes]:
-        return set(self.downloading).union(*self.cohorts)
 
     def _has_arrived(self, key: bytes) -> bool:
         """Return whether the download from `key` is complete, and only its task has yet to end."""

@@ -34,6 +34,9 @@ TURNS_PER_FRAGMENT = 2
 MAX_POLL_S = 15.0
 """A guest asks this often, so it soon notices that its aggregator has gone, has restarted or has moved the due time."""
 
+MAX_LATENCY_SHARE = 1 / 2
+"""A guest allows for at most this share of an interval as latency. A longer round trip was a retry."""
+
 FLUSH_POLL_S = 0.1
 
 PATIENCE_ROUNDS = 2
@@ -62,6 +65,7 @@ class _Need(Enum):
 class _Answer(NamedTuple):
     aggregator: bytes
     receipt: Receipt
+    round_trip_s: float
 
 
 class Guest:
@@ -200,7 +204,9 @@ class Guest:
             return Waiting(Obstacle.UNDELIVERED)
 
         now_s = self.node.clock.boottime_s()
-        due_s = [now_s + remaining_s for remaining_s in answer.receipt.due_s]
+        # The receipt and the next offer take a round trip, and the offer may have to wait for a check-in.
+        latency_s = min(2 * answer.round_trip_s, MAX_LATENCY_SHARE * self.round_s / self.num_fragments)
+        due_s = [now_s + remaining_s - latency_s for remaining_s in answer.receipt.due_s]
         if isinstance(self.state, Training):
             # A fragment that is overdue, such as after a long step, must not be put off again.
             for index, old_s in enumerate(self.state.due_s):
@@ -317,13 +323,14 @@ class Guest:
         record = self.outbox.next
         answer = None
         for aggregator in aggregators:
+            start_s = self.node.clock.monotonic_s()
             receipt = await self._contact.ask(aggregator, record)
             if receipt is None:
                 continue
             self._stop_unreachable_timer()
             if self._contact.has_seen_copy and self._need is _Need.TRAINING:
                 raise DuplicateKey(f"another node also trains with the key {self.node.id.hex()[:10]}")
-            answer = _Answer(aggregator, receipt)
+            answer = _Answer(aggregator, receipt, round_trip_s=self.node.clock.monotonic_s() - start_s)
             await self._read_answer(answer, record)
             if receipt.state != "full":
                 break
@@ -339,7 +346,7 @@ class Guest:
         self._unreachable_timer = None
 
     async def _read_answer(self, answer: _Answer, offered: Record | None) -> None:
-        aggregator, receipt = answer
+        aggregator, receipt, _ = answer
         if receipt.state != "full":
             self.max_bytes = receipt.max_bytes
         if receipt.state in ("downloading", "queued"):

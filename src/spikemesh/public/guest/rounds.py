@@ -16,12 +16,13 @@ from spikemesh.public.guest.sending import DelayMeter, FragmentSender
 from spikemesh.public.guest.state import Obstacle, Training, Waiting
 from spikemesh.public.limits import get_max_update_tokens
 from spikemesh.public.reasons import describe_pause
-from spikemesh.swarm.codec import sign_record
+from spikemesh.swarm.codec import Tensors, sign_record
 from spikemesh.swarm.crdt import RecordSet, Update
 from spikemesh.utils.files.scratch import Blob
 
 if TYPE_CHECKING:
     from spikemesh.diloco.learner import Learner, RoundSnapshot
+    from spikemesh.diloco.outer.optimizer import State
 
 MAX_HEAD_START = 0.5
 """A guest sends a fragment at most this share of a round early, so that one slow step cannot cut the next short."""
@@ -40,7 +41,7 @@ class GuestRounds(RoundPolicy):
         self._guest = guest
         self._node = guest.node
         self._sender = FragmentSender(split_model(guest.node.ledger.genesis.tensors, guest.num_fragments))
-        self._due_index = 0  # The fragment that is being published.
+        self._due_index = guest.num_fragments - 1  # The fragment that was last due.
         self._step_s = 0.0
         self._publishing_start_s = guest.node.clock.monotonic_s()
         self._publishing_s = 0.0
@@ -62,12 +63,14 @@ class GuestRounds(RoundPolicy):
 
     def _find_next(self, learner: Learner) -> tuple[float, int]:
         """Return the due time and the index of the next fragment that has something new. The time may be infinite."""
+        # The state can change between `count_steps_left` and `note_due`, and the next in turn is then the best guess.
+        none_due = math.inf, (self._due_index + 1) % self._guest.num_fragments
         state = self._guest.state
         if not isinstance(state, Training) or self._node.ledger.records.is_budget_spent:
-            return math.inf, 0
+            return none_due
         unsent_tokens = self._sender.count_unsent_tokens(learner.round_tokens)
         candidates = [(due_s, index) for index, due_s in enumerate(state.due_s) if unsent_tokens[index]]
-        return min(candidates, default=(math.inf, 0))
+        return min(candidates, default=none_due)
 
     def is_publishing_overdue(self, learner: Learner) -> bool:
         return self._node.clock.monotonic_s() - self._publishing_start_s >= MAX_LAG * self._guest.round_s
@@ -106,6 +109,12 @@ class GuestRounds(RoundPolicy):
         record = sign_record(replace(update, delay=self._delay_meter.delay), self._node.context.identity.private_key)
         await self._guest.deliver(record, delta)
         self._publishing_s = self._node.clock.monotonic_s() - self._publishing_start_s
+
+    def state(self) -> Tensors:
+        return self._sender.state()
+
+    def load_state(self, state: State) -> None:
+        self._sender.load_state(state)
 
     def set_training(self, is_training: bool) -> None:
         self._guest.set_training(is_training)

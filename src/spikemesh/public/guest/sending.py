@@ -12,19 +12,24 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.outer.step import Floats, compute_momentum, keep_remainder_
 from spikemesh.public.fragments import Fragment
 from spikemesh.public.signs import Selection, SignDelta, encode_signs, select_groups
+from spikemesh.swarm.codec import Tensors
 from spikemesh.swarm.crdt import WEIGHT_ONE
 from spikemesh.utils.files.scratch import Blob
 
 if TYPE_CHECKING:
     from spikemesh.diloco.learner import RoundSnapshot
-    from spikemesh.diloco.outer.optimizer import OuterOptimizer
+    from spikemesh.diloco.outer.optimizer import OuterOptimizer, State
 
 MAX_MOMENTUM = 0.6
 """With 32 guests, 0.7 gained nothing."""
+
+STATE_KEY = "fragments.sent_at_tokens"
 
 
 class FragmentSender:
@@ -42,6 +47,14 @@ class FragmentSender:
     def reset(self) -> None:
         """Note that the local changes were discarded, and that a new round has begun."""
         self._sent_at_tokens = [0] * len(self.fragments)
+
+    def state(self) -> Tensors:
+        return {STATE_KEY: np.array(self._sent_at_tokens, np.int64)}
+
+    def load_state(self, state: State) -> None:
+        """Restore `state()`, if the node was a guest when it saved this."""
+        if STATE_KEY in state and state[STATE_KEY].shape == (len(self.fragments),):
+            self._sent_at_tokens = state[STATE_KEY][:].tolist()
 
     def compress(
         self, outer: OuterOptimizer, snapshot: RoundSnapshot, index: int, *, max_bytes: float = math.inf

@@ -77,8 +77,11 @@ class SentUpdates:
         if sent is None:
             return
         sent.rejections[fragment] = reason
-        if len(sent.rejections) > self._num_fragments / 2:
+        if self._is_rejected(sent):
             self._give_up(seq, sent, reason)
+
+    def _is_rejected(self, sent: _Sent) -> bool:
+        return len(sent.rejections) > self._num_fragments / 2
 
     def _give_up(self, seq: int, sent: _Sent, reason: Rejection) -> None:
         if not sent.is_unused:
@@ -103,6 +106,8 @@ class SentUpdates:
         for seq in newest_first[:num_new]:
             sent = self._uncredited.pop(seq)
             self._credited_seq = max(self._credited_seq, seq)
+            if self._is_rejected(sent):  # It is credited only for its few other fragments.
+                continue
             if sent.is_unused:  # Its aggregate was only late.
                 self.num_unused -= 1
             if weight < NEGLIGIBLE_WEIGHT:

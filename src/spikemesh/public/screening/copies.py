@@ -13,7 +13,7 @@ import math
 from collections import deque
 from collections.abc import Iterable, Mapping
 from itertools import chain
-from statistics import fmean
+from statistics import median_low
 from typing import NamedTuple
 
 import numpy as np
@@ -57,7 +57,7 @@ class Fingerprint(NamedTuple):
 
 
 class RecentOverlaps:
-    """The mean overlap of each key's fragments during about the last round.
+    """The median overlap of each key's fragments during about the last round.
 
     One fragment says too little. In the rows of rare tokens, for example, all honest guests make the same changes.
     """
@@ -66,14 +66,16 @@ class RecentOverlaps:
         self._num_fragments = num_fragments
         self._overlaps: dict[bytes, deque[float]] = {}
 
-    def is_copy(self, key: bytes, overlap: float) -> bool:
+    def is_copy(self, key: bytes, overlap: float | None) -> bool:
         """Note the `overlap` of a key's newest fragment, and return whether that fragment is a copy."""
+        if overlap is None:
+            return False
         overlaps = self._overlaps.pop(key, None) or deque(maxlen=self._num_fragments)
         overlaps.append(overlap)
         self._overlaps[key] = overlaps
         if len(self._overlaps) > MAX_KEYS:
             del self._overlaps[next(iter(self._overlaps))]
-        return min(overlap, fmean(overlaps)) >= MIN_SHARED_SIGNS
+        return min(overlap, median_low(overlaps)) >= MIN_SHARED_SIGNS
 
 
 class CopyDetector:
@@ -102,11 +104,14 @@ class CopyDetector:
         self._remembered.append(fingerprint.signs)
         self._directions.append(fingerprint.direction)
 
-    def measure_overlap(self, fingerprint: Fingerprint, others: Iterable[Fingerprint]) -> float:
-        """Return the largest share of its signs that `fingerprint` has from a remembered delta or one of `others`."""
+    def measure_overlap(self, fingerprint: Fingerprint, others: Iterable[Fingerprint]) -> float | None:
+        """Return the largest share of its signs that `fingerprint` has from a remembered delta or one of `others`.
+
+        Return None if it has too few values to tell.
+        """
         num_values = fingerprint.signs.bit_count()
         if num_values < MIN_SAMPLED_VALUES:
-            return 0.0
+            return None
         sources = chain((other.signs for other in others), self._remembered)
         num_shared = max(((fingerprint.signs & source).bit_count() for source in sources), default=0)
         return num_shared / num_values

@@ -285,7 +285,8 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
         if worker.metrics:
             yield "", ", ".join(f"{name.replace('_', ' ')} {value:.4g}" for name, value in worker.metrics.items())
         if worker.held_out_loss is not None and not has_loss_curve:
-            yield "merged model", f"held-out loss {stats.loss_unit.format(worker.held_out_loss)}"
+            label = "merged model" if stats.guest is None else "local model"  # A guest may measure its own weights.
+            yield label, f"held-out loss {stats.loss_unit.format(worker.held_out_loss)}"
     if stats.dataset is not None and stats.dataset.num_steps:
         yield from _build_dataset_rows(stats.dataset, None if is_running else stats.num_updates)
     if worker is not None and worker.state == "done":
