@@ -71,9 +71,9 @@ async def connect(swarm: PublicSwarm) -> LimitedTransport:
 
 
 async def hold_permit(swarm: PublicSwarm, victim: PeerAddress) -> None:
-    """Download the same part of the initial weights forever, and claim that it is urgent."""
+    """Download the same part of the initial weights forever."""
     transport = await connect(swarm)
-    request = GetBlob(hash=swarm.genesis.init_hash, offset=0, length=multipart.PART_BYTES, is_urgent=True)
+    request = GetBlob(hash=swarm.genesis.init_hash, offset=0, length=multipart.PART_BYTES)
     while True:
         with contextlib.suppress(PeerUnreachable):
             await transport.request(victim, encode_message(request), timeout_s=60.0, max_reply_bytes=1 << 30)

@@ -35,7 +35,7 @@ from spikemesh.run.download.initial_weights import download_initial_weights
 from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import PART_BYTES, compute_run_id
 from spikemesh.swarm.crdt import BlobRef, Manifest, Record, Update
-from spikemesh.swarm.crdt.aggregates import compute_default_round_s
+from spikemesh.swarm.crdt.aggregates import compute_affordable_round_s, compute_default_round_s
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
@@ -64,7 +64,8 @@ SCALED_CONSTANTS = (
     *("MIN_BYTES_PER_S", "MIN_DISK_BYTES_PER_S", "MIN_MERGED_PER_S", "TURN_COORDINATES_PER_S", "SMALL_MESSAGE_BYTES"),
     *("MAX_OVERDUE_BYTES", "MAX_DOWNLOADED_BYTES", "PATIENCE_BYTES_PER_S", "FIRST_BYTES_PER_S", "FLOOR_BYTES_PER_S"),
     "SMALL_MODEL_BYTES",
-    *("MIN_GOOD_BYTES_PER_S", "LINGER_BYTES_PER_S", "FIRST_ALLOWANCE_BYTES", "MAX_ALLOWANCE_BYTES"),
+    *("MIN_GOOD_BYTES_PER_S", "PAUSE_BYTES_PER_S", "FIRST_UPLINK_BYTES_PER_S", "SPREAD_BYTES_PER_S"),
+    *("MIN_GRANT_BYTES", "MIN_MODEL_BYTES", "MEMBER_BYTES_PER_S"),
 )
 SCALED_PACKAGES = (
     "spikemesh.swarm.sync",
@@ -129,6 +130,10 @@ class Setup:
 THREE_SERVERS = Setup()
 
 
+def _compute_real_round_s(num_coordinates: int, num_aggregators: int) -> float:
+    return compute_affordable_round_s(SCALE * num_coordinates, num_aggregators)
+
+
 @contextlib.contextmanager
 def scale_limits() -> Iterator[None]:
     """Shrink the nodes' limits together with the model."""
@@ -146,6 +151,9 @@ def scale_limits() -> Iterator[None]:
         # These timers have nothing to do here, and would take much of the simulation's time.
         stack.enter_context(mock.patch("spikemesh.public.guest.contact.REDIAL_S", 120.0))
         stack.enter_context(mock.patch("spikemesh.swarm.sync.housekeeping.PERIOD_S", ROUND_S))
+        stack.enter_context(
+            mock.patch("spikemesh.swarm.sync.uploads.compute_affordable_round_s", _compute_real_round_s)
+        )
         cache_bytes = multipart.MAX_CACHE_BYTES // SCALE
         stack.enter_context(mock.patch.object(multipart.MemoryPartCache.__init__, "__defaults__", (cache_bytes,)))
         yield
@@ -353,14 +361,16 @@ class PublicSwarm:
             is_newcomer = not blobs.stand_ins
             return not is_newcomer and CatchUp._are_deltas_cheaper(catch_up, start, manifest)
 
+        is_model = node.uploads._is_model
+        node.uploads._is_model = lambda digest: digest in self._stand_ins or is_model(digest)  # type: ignore[method-assign]
         catch_up._are_deltas_cheaper = are_deltas_cheaper  # type: ignore[method-assign]
         catch_up._fetch_unless_stored = fetch_page  # type: ignore[assignment, method-assign]
         catch_up._download_chunks = download_chunks  # type: ignore[method-assign]
 
     async def add_guests(self, count: int) -> None:
-        """Start guests that have the initial weights."""
-        for _ in range(count):
-            self.guests.append(SimulatedGuest(await self.start_node(), self.model))
+        """Start guests that have the initial weights. One after another, each would wait for the aggregates so far."""
+        for node in await asyncio.gather(*(self.start_node() for _ in range(count))):
+            self.guests.append(SimulatedGuest(node, self.model))
             self.spawn(self.guests[-1].train())
 
     async def follow_link(self) -> None:

@@ -221,7 +221,7 @@ class Node:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""
         async with asyncio.TaskGroup() as group:
             roles = (self.sealer, self.scorer, self.extension)
-            for part in (*self.backends, self.catch_up, self.housekeeping, *roles):
+            for part in (*self.backends, self.catch_up, self.housekeeping, self.uploads, *roles):
                 if part is not None:
                     group.create_task(part.run())
 
@@ -423,6 +423,7 @@ class Node:
 
     def _announce_records(self, records: Sequence[Record]) -> None:
         self._report_digest()
+        self.uploads.count_records(records)
         for backend in self.backends:
             backend.announce(records)
 

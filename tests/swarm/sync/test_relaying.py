@@ -1,23 +1,23 @@
-"""In a public run, a node uploads to few guests at a time, and guests get blobs from each other."""
+"""In a public run, guests get blobs from each other. `test_uploads.py` tests whom a single node serves."""
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Collection, Iterator
-from types import SimpleNamespace
-from typing import Any
+import statistics
+from collections.abc import Iterator
 
 import pytest
 from blake3 import blake3
 
 from spikemesh.errors import PeerRefused, PeerUnreachable
 from spikemesh.public.signs import Selection
+from spikemesh.run.config.link import HOME_LINK, Link
 from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, Message, Refusal
 from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction, estimate_delta_bytes
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.relaying import compute_patience_s
-from spikemesh.swarm.sync.uploads import FIRST_ALLOWANCE_BYTES, MAX_DRAIN_S, NUM_PERMITS, TURN_S, Uploads
+from spikemesh.swarm.sync.uploads import FIRST_COPIES, FIRST_UPLINK_BYTES_PER_S
 from spikemesh.swarm.transport import list_evictable
 from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import GENESIS, make_update, peer_id
@@ -28,7 +28,9 @@ from testbed.simulator.public_swarm import (
     NUM_COORDINATES,
     NUM_PARAMETERS,
     ROUND_S,
+    Costs,
     PublicSwarm,
+    Setup,
     scale_limits,
 )
 from tests.swarm.hostile.attacks import rewrite_replies
@@ -42,85 +44,8 @@ def scaled_limits() -> Iterator[None]:
         yield
 
 
-class Server:
-    """The uploads of a node whose replies never finish. Peers are numbered."""
-
-    def __init__(
-        self, *, established: Collection[int] = (), favored: Collection[int] = (), is_member: bool = True
-    ) -> None:
-        self.now_s = 0.0
-        self.is_sending = True
-        self.downloader = SimpleNamespace(num_downloaded_bytes=0)
-        clock = SimpleNamespace(monotonic_s=lambda: self.now_s)
-        context: Any = SimpleNamespace(clock=clock, downloader=self.downloader, is_member=is_member)
-        peers: Any = SimpleNamespace(is_established=lambda key: int.from_bytes(key) in established)
-        transport: Any = SimpleNamespace(is_sending=lambda key: self.is_sending)
-        self._uploads = Uploads(context, peers, transport)
-        self._uploads.favored_keys = [peer.to_bytes(32) for peer in favored]
-
-    def admit(self, peer: int, num_bytes: int = PART_BYTES, *, is_urgent: bool = False) -> bool:
-        return self._uploads.admit(peer.to_bytes(32), num_bytes, is_urgent=is_urgent)
-
-
-def test_permits_are_bounded_and_are_freed_when_the_replies_have_arrived() -> None:
-    server = Server()
-    assert sum(server.admit(peer, is_urgent=True) for peer in range(100)) == NUM_PERMITS
-    assert server.admit(100, num_bytes=1000)
-    server.now_s += 10
-    assert server.admit(0) and not server.admit(100)
-    server.now_s += 10
-    server.is_sending = False
-    assert server.admit(100)
-
-
-def test_established_guest_displaces_strangers_but_not_the_reverse() -> None:
-    server = Server(established=range(100, 200))
-    assert all(server.admit(peer) for peer in (*range(NUM_PERMITS), *range(100, 100 + NUM_PERMITS)))
-    server.now_s += 10 * TURN_S
-    assert not any(server.admit(peer) for peer in range(100))
-
-
-def test_newcomers_with_a_slot_displace_strangers_and_the_oldest_keeps_its_permit() -> None:
-    server = Server(favored=range(100, 110))
-    assert all(server.admit(peer) for peer in (0, 1, 101, 102, 100))
-    for junior in range(103, 110):
-        server.now_s += 2 * TURN_S
-        assert not server.admit(junior), "the last turn's replies are still on their way"
-        server.now_s += MAX_DRAIN_S
-        assert not server.admit(0)
-        assert server.admit(junior) and not server.admit(junior - 1)
-        assert server.admit(100)
-
-
-def test_established_keys_that_take_turns_cannot_keep_another_out() -> None:
-    """Ten hostile keys ask every second, and always first."""
-    server = Server(established=range(100))
-    for second in range(round(20 * TURN_S)):
-        server.now_s = second
-        for hostile in range(10):
-            server.admit(hostile)
-        if server.admit(99):
-            return
-    pytest.fail("the honest guest was never served")
-
-
-def test_guest_uploads_as_much_as_it_downloads_unless_it_is_urgent() -> None:
-    server = Server(is_member=False)
-
-    def count_uploaded_bytes() -> int:
-        return PART_BYTES * sum(server.admit(1) for _ in range(1000))
-
-    assert count_uploaded_bytes() == FIRST_ALLOWANCE_BYTES
-    server.downloader.num_downloaded_bytes += 100 * PART_BYTES
-    assert count_uploaded_bytes() == 100 * PART_BYTES
-    assert server.admit(1, is_urgent=True)
-
-
 @pytest.mark.genesis(PUBLIC_GENESIS)
-async def test_own_update_is_always_sent_and_uses_up_the_allowance(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("spikemesh.swarm.sync.uploads.FIRST_ALLOWANCE_BYTES", 2 * PART_BYTES)
+async def test_own_update_is_always_sent_and_comes_before_relaying(cluster: Cluster) -> None:
     aggregate = bytes(PART_BYTES)
     guest = await cluster.start(1, invite=None)
     guest.ledger.store.blobs.put_verified(blake3(aggregate).digest(), aggregate)
@@ -136,6 +61,8 @@ async def test_own_update_is_always_sent_and_uses_up_the_allowance(
     assert await is_served(cluster.genesis.founder, delta)
     assert not await is_served(peer_id(2), aggregate)
     assert await is_served(cluster.genesis.founder, delta)
+    await asyncio.sleep(2 * PART_BYTES / FIRST_UPLINK_BYTES_PER_S + 1)
+    assert await is_served(peer_id(2), aggregate)
 
 
 @pytest.mark.long
@@ -180,7 +107,7 @@ async def test_only_non_members_of_a_public_run_are_limited(is_public: bool) -> 
         node = await cluster.start(1)
         node.ledger.store.blobs.put_verified(request.hash, blob)
         replies = [await node.handler._answer(bytes([number]) * 32, request) for number in range(5)]
-        assert sum(isinstance(reply, BlobPart) for reply in replies) == (NUM_PERMITS if is_public else 5)
+        assert sum(isinstance(reply, BlobPart) for reply in replies) == (1 if is_public else 5)
         assert isinstance(await node.handler._answer(cluster.genesis.founder, request), BlobPart)
 
 
@@ -251,3 +178,46 @@ async def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -
         aggregate_bytes = estimate_delta_bytes(NUM_PARAMETERS, compute_aggregate_fraction(NUM_AGGREGATORS))
         assert max(downloads) < 1.25 * swarm.num_aggregates * aggregate_bytes
         assert sum(transport.sent_bytes["blob"] for transport in transports) > sum(downloads) / 2
+
+
+@pytest.mark.usefixtures("scaled_limits")
+async def test_aggregator_uploads_a_few_copies_and_fast_links_relay_more() -> None:
+    """An aggregate has about the size of a fragment of `1b`."""
+    links = (Link(25, 5), Link(250, 40))
+    setup = Setup(
+        num_parameters=6_000_000,
+        num_aggregators=1,
+        round_s=37.5,
+        aggregator_link=HOME_LINK,
+        guest_links=links,
+        costs=Costs(close_s=3.0, merge_s=0.2),
+    )
+    async with PublicSwarm(setup, gossip=GossipConfig(period_s=10.0), num_chunks=1) as swarm:
+        await swarm.add_guests(16)
+        await asyncio.sleep(8 * setup.round_s)
+        aggregator, *guests = swarm.network.transports.values()
+        copy_bytes = statistics.mean(guest.received_bytes["blob"] for guest in guests)
+        assert aggregator.sent_bytes["blob"] < (FIRST_COPIES + 0.5) * copy_bytes
+        assert swarm.num_aggregates >= 6 and swarm.worst_lag_s < setup.round_s
+        fast_bytes, slow_bytes = (sum(guest.sent_bytes["blob"] for guest in guests[first::2]) for first in (0, 1))
+        assert fast_bytes > 1.2 * slow_bytes
+
+
+@pytest.mark.parametrize("num_bytes", [100_000, 3 * PART_BYTES])
+@pytest.mark.genesis(PUBLIC_GENESIS)
+async def test_stalling_relay_costs_seconds_and_only_once(cluster: Cluster, num_bytes: int) -> None:
+    sealer = await cluster.start(0)
+    stalling = await cluster.start(1, sealer, invite=None, prepare=misbehave("stalls"))
+    guest = await cluster.start(2, sealer, invite=None)
+    durations_s = []
+    for seed in range(2):
+        blob = random.Random(seed).randbytes(num_bytes)
+        digest = blake3(blob).digest()
+        for node in (sealer, stalling):
+            node.ledger.store.blobs.put_verified(digest, blob)
+        start_s = cluster.clock.monotonic_s()
+        sources = [stalling.transport.address, sealer.transport.address]
+        assert bytes(await guest.context.downloader.download(digest, num_bytes, sources)) == blob
+        durations_s.append(cluster.clock.monotonic_s() - start_s)
+        await asyncio.sleep(10)
+    assert durations_s[1] < 1 < durations_s[0] < 6

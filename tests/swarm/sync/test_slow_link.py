@@ -87,11 +87,12 @@ async def download(rates_bytes_per_s: list[float], *, num_at_once: int = 1, is_g
         await sender.start(Server())
     downlink = Downlink()
 
-    async def list_others() -> list[PeerAddress]:
+    def list_others() -> list[PeerAddress]:
         return peers[MAX_LANES:]
 
     async def fetch() -> None:
-        search = SourceSearch(len(BLOB), list_others, lambda _: True, random.Random(0)) if is_guest else None
+        search = SourceSearch(len(BLOB), list_others, lambda _: True, downlink.slow_peers, random.Random(0))
+        search = search if is_guest else None
         assert await fetch_blob(receiver, peers[:MAX_LANES], DIGEST, len(BLOB), None, downlink, search=search) == BLOB
 
     await asyncio.gather(*(fetch() for _ in range(num_at_once)))

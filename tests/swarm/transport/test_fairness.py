@@ -128,14 +128,15 @@ async def test_large_reply_to_an_outsider_is_being_sent_until_it_has_arrived(wor
     assert node.statistics().num_connections == 1
 
 
-async def test_established_guest_keeps_its_connection_while_strangers_connect(world):
+@pytest.mark.parametrize("num_further", [0, 1])
+async def test_established_guest_keeps_its_connection_while_strangers_connect(world, num_further):
     guest = await world.start_node()
-    limits = Limits(max_connections=3, **PATIENT)
+    limits = Limits(max_connections=3, max_guest_connections=num_further, **PATIENT)
     node = await world.start_node(limits=limits, is_member=lambda peer: False, is_established=guest.address.id.__eq__)
     strangers = [await world.start_node() for _ in range(5)]
     for peer in (guest, *strangers):
         assert await ask(peer, node.address, b"hi", max_reply_bytes=2) == b"hi"
-    assert set(node.statistics().routes) == {peer.address.id for peer in (guest, *strangers[-2:])}
+    assert set(node.statistics().routes) == {peer.address.id for peer in (guest, *strangers[-2 - num_further :])}
 
 
 @pytest.mark.parametrize("is_member", [True, False])

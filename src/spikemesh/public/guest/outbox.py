@@ -12,7 +12,6 @@ from typing import NamedTuple
 import msgspec
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.public.signs import Selection
 from spikemesh.swarm.codec import decode_stored_record
 from spikemesh.swarm.codec.canonical import encode, parse
 from spikemesh.swarm.crdt import Record
@@ -98,10 +97,6 @@ class Outbox:
 
     def _set_content(self, content: _Content) -> None:
         self._content = content
-        # A guest whose link is too slow for all signs relays nothing while some wait. It sends at most half of them.
-        genesis = self._node.ledger.genesis
-        mean_bytes = Selection().count_bytes(genesis.num_coordinates // genesis.num_fragments)
-        self._node.uploads.is_paused = any(record.body.delta_bytes < 2 / 3 * mean_bytes for record in content.unsent)
 
     def _delete_other_deltas(self) -> None:
         kept = {record.body.delta_hash for record in self.unsent}

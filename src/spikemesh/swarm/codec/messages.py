@@ -127,16 +127,11 @@ class DecisionsReply(msgspec.Struct, frozen=True, kw_only=True, tag="decisions")
 
 
 class GetBlob(msgspec.Struct, frozen=True, kw_only=True, tag="get_blob"):
-    """Requests up to `length` bytes of a blob, starting at `offset`.
-
-    `is_urgent` says that the sender has found no other source for a long time, so that a guest should serve it even
-    after uploading its share.
-    """
+    """Requests up to `length` bytes of a blob, starting at `offset`."""
 
     hash: Hash
     offset: Size
     length: Annotated[int, Meta(ge=1, le=MAX_PART_BYTES)]
-    is_urgent: bool = False
 
 
 class BlobPart(msgspec.Struct, frozen=True, kw_only=True, tag="blob"):

@@ -8,8 +8,8 @@ A request for a small blob has a *deadline*, which is based on this node's estim
 misses the deadline is marked as *slow*, and the next source is asked as well. For a large blob, all sources are asked
 at once, and one is marked as slow if a request to it times out.
 
-A guest of a public run may find all of its sources busy. It then keeps looking for other guests to download from, as
-`relaying` describes.
+A guest of a public run may find all of its sources busy, and must then look for other guests to download from. It
+therefore leaves a blob of any size to `relaying`.
 """
 
 from __future__ import annotations
@@ -163,10 +163,6 @@ class Downloader:
         """Return how long this node may have to wait for a free source of a blob, although nobody withholds it."""
         return compute_patience_s(num_bytes) if self._is_guest() else 0.0
 
-    async def _list_relays(self, count: int) -> list[PeerAddress]:
-        slow_peers = self.downlink.slow_peers
-        return [peer for peer in self._peers.sample_non_members(count) if peer.id not in slow_peers]
-
     async def download(
         self,
         digest: bytes,
@@ -196,8 +192,8 @@ class Downloader:
             self.downlink.slow_peers.clear()
         search = None
         if self._is_guest():
-            list_relays = partial(self._list_relays, NUM_CANDIDATES if ask_others else 0)
-            search = SourceSearch(num_bytes, list_relays, self._peers.is_member, self._rng)
+            list_relays = partial(self._peers.sample_non_members, NUM_CANDIDATES if ask_others else 0)
+            search = SourceSearch(num_bytes, list_relays, self._peers.is_member, self.downlink.slow_peers, self._rng)
         from_peers = partial(
             fetch_blob,
             self._transport,
@@ -289,7 +285,7 @@ async def fetch_blob(
     """
     errors: list[SpikemeshError] = []
     downlink = downlink or Downlink()
-    if num_bytes > PART_BYTES:
+    if search is not None or num_bytes > PART_BYTES:
         cache = cache or MemoryPartCache(max_bytes=0)  # It keeps nothing.
         make_download = MultipartDownload if search is None else partial(RelayedDownload, search)
         download = make_download(
@@ -297,11 +293,7 @@ async def fetch_blob(
         )
         data = await download.fetch(sources, is_trusted)
     else:
-        # A guest asks the members last, so that the aggregators do not serve everybody.
-        candidates = sources if search is None else sorted(sources, key=lambda peer: is_trusted(peer.id))
-        data = await _fetch_small(transport, digest, num_bytes, candidates, errors, downlink, search)
-        while data is None and search is not None and (peer := await search.wait_for_candidate()):
-            data = await _fetch_small(transport, digest, num_bytes, [peer], errors, downlink, search)
+        data = await _fetch_small(transport, digest, num_bytes, sources, errors, downlink)
     if data is not None:
         return data
     if search is not None and search.has_trusted_holder:
@@ -321,7 +313,6 @@ async def _fetch_small(
     sources: Sequence[PeerAddress],
     errors: list[SpikemeshError],
     downlink: Downlink,
-    search: SourceSearch | None,
 ) -> bytes | None:
     """Return the blob from the first source that delivers it. Try the next source when one fails or is late."""
 
@@ -329,17 +320,14 @@ async def _fetch_small(
         try:
             # This node's own link may be the slow one, and be shared by the downloads from other peers.
             extra_s = MAX_SHARING * num_bytes / MIN_BYTES_PER_S
-            is_urgent = search is not None and search.is_urgent
             with downlink.track(num_bytes):
                 async with downlink.transfers.limit(peer, num_bytes, extra_s):
-                    data = await fetch_part(transport, peer, digest, 0, num_bytes, num_bytes, is_urgent=is_urgent)
+                    data = await fetch_part(transport, peer, digest, 0, num_bytes, num_bytes)
             if blake3(data).digest() == digest:
                 return data
             raise InvalidData(f"the blob from peer {peer} has the wrong hash")
         except (PeerUnreachable, InvalidData) as error:
             errors.append(error)
-            if search is not None:
-                search.note_failure(peer, error)
         return None
 
     # Ask one more peer whenever a request fails or misses its deadline. Late requests keep running, and the first valid

@@ -123,17 +123,10 @@ async def wait_for_batch(tasks: Iterable[asyncio.Task[Result]]) -> set[asyncio.T
 
 
 async def fetch_part(
-    transport: Transport,
-    peer: PeerAddress,
-    digest: bytes,
-    offset: int,
-    length: int,
-    num_bytes: int,
-    *,
-    is_urgent: bool = False,
+    transport: Transport, peer: PeerAddress, digest: bytes, offset: int, length: int, num_bytes: int
 ) -> bytes:
     """Download `length` bytes of a blob of `num_bytes`. The caller must verify them, and limit the time."""
-    message = GetBlob(hash=digest, offset=offset, length=length, is_urgent=is_urgent)
+    message = GetBlob(hash=digest, offset=offset, length=length)
     part = await call_peer(transport, peer, message, BlobPart, MAX_TRANSFER_S)
     if part.total_bytes != num_bytes or len(part.data) != length:
         raise InvalidData(
@@ -319,15 +312,11 @@ class MultipartDownload:
             if requested_from.pop(index, None) is not None:
                 await self._store_part(peer, hashes, index, data)
 
-    async def _fetch_checked_part(
-        self, peer: PeerAddress, hashes: tuple[bytes, ...], index: int, *, is_urgent: bool = False
-    ) -> bytes:
+    async def _fetch_checked_part(self, peer: PeerAddress, hashes: tuple[bytes, ...], index: int) -> bytes:
         offset = index * PART_BYTES
         length = self._get_part_bytes(index)
         async with self._transfers.limit(peer, length):
-            data = await fetch_part(
-                self._transport, peer, self._digest, offset, length, self._num_bytes, is_urgent=is_urgent
-            )
+            data = await fetch_part(self._transport, peer, self._digest, offset, length, self._num_bytes)
         if blake3(data).digest() != hashes[index]:
             raise InvalidData(f"part {index} from peer {peer} does not match the part list")
         return data

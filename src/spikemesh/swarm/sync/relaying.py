@@ -1,6 +1,6 @@
 """Download a blob as a guest of a public run, from whichever peers have it and are not busy.
 
-A node uploads to only a few non-members at a time, and tells all others that it is busy (see `uploads`). A guest
+A node uploads to only one non-member at a time, and tells all others that it is busy (see `uploads`). A guest
 therefore asks one peer after another, until one delivers. The parts of a large blob are checked against a member's list
 of their hashes, so a guest that lies is found out with its first part. See docs/design/aggregation.md.
 """
@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Sequence, Set
 from typing import Any
 
 from spikemesh.errors import InvalidData, PeerRefused, PeerUnreachable
-from spikemesh.swarm.sync.multipart import REQUESTS_PER_PEER, SLOW_PART_S, MultipartDownload
+from spikemesh.swarm.codec import PART_BYTES
+from spikemesh.swarm.sync.multipart import GRACE_S, REQUESTS_PER_PEER, SLOW_PART_S, MultipartDownload
 from spikemesh.swarm.transport import MemberCheck, PeerAddress
+from spikemesh.utils.files.scratch import Blob
 
 NUM_CANDIDATES = 8
 """The number of random peers that a search takes from the peer table at a time."""
@@ -26,26 +27,27 @@ MAX_HOLDERS = 16
 HOLDER_PROBABILITY = 1 / 3
 """The chance that a search asks a busy peer again, instead of a random one that may have got the blob meanwhile."""
 
-FIRST_PAUSE_SHARE = 1 / 256
+PAUSE_BYTES_PER_S = 5_000_000
+WAITED_SHARE = 1 / 16
 MIN_PAUSE_S = 0.02
 MAX_PAUSE_S = 4.0
-"""The pause between two requests of a search starts at this share of its patience, and doubles within these bounds."""
+"""A search pauses between two requests for as long as a fast link takes to upload the blob, so a free link is soon
+found. A long search pauses for that share of its age instead. The pause stays within these bounds."""
 
 PATIENCE_BYTES_PER_S = 300_000
 MAX_PATIENCE_S = 300.0
 MIN_SEARCH_S = 10.0
 
-CHECK_S = 5.0
-MIN_GOOD_BYTES_PER_S = 1_000_000
+CHECK_S = 1.0
+MIN_GOOD_BYTES_PER_S = 400_000
 MAX_LANES = 4
-"""A download that has been slower than `MIN_GOOD_BYTES_PER_S` for `CHECK_S` adds a source, up to this many."""
+"""A peer that is slower than `MIN_GOOD_BYTES_PER_S` is *late*. If all are, a download adds one, up to this many."""
 
 
 def compute_patience_s(num_bytes: int) -> float:
-    """Return how long a guest looks for a blob before its requests become urgent.
+    """Return how long a guest looks for a blob before it also asks the peers that have been slow.
 
-    It is about the time between two aggregates of this size. That is far longer than an aggregate normally takes to
-    reach all guests, and short enough that a guest which always waits this long does not fall behind.
+    That is about as long as an aggregate of this size normally takes to reach a guest.
     """
     return min(num_bytes / PATIENCE_BYTES_PER_S, MAX_PATIENCE_S)
 
@@ -60,25 +62,27 @@ class SourceSearch:
     Args:
         list_candidates: Returns some random peers that may have the blob.
         is_trusted: Returns whether a peer's claim to have the blob can be believed.
+        slow_peers: The ids of the peers that have been slow.
     """
 
     def __init__(
         self,
         num_bytes: int,
-        list_candidates: Callable[[], Awaitable[list[PeerAddress]]],
+        list_candidates: Callable[[], list[PeerAddress]],
         is_trusted: MemberCheck,
+        slow_peers: Set[bytes],
         rng: random.Random,
     ) -> None:
         self._patience_s = compute_patience_s(num_bytes)
         self._list_candidates = list_candidates
         self._is_trusted = is_trusted
+        self._slow_peers = slow_peers
         self._rng = rng
         self._candidates: list[PeerAddress] = []
         self._holders: dict[bytes, PeerAddress] = {}
         self._failed = set[bytes]()
-        self._pause_s = 0.0
+        self._pause_s = max(num_bytes / PAUSE_BYTES_PER_S, MIN_PAUSE_S)
         self._last_progress_s = _now_s()
-        self.is_urgent = False
 
     @property
     def has_trusted_holder(self) -> bool:
@@ -90,8 +94,18 @@ class SourceSearch:
             del self._holders[min(self._holders, key=self._is_trusted)]
 
     def note_progress(self) -> None:
-        self._pause_s = 0.0
         self._last_progress_s = _now_s()
+
+    def sort_sources(self, peers: Sequence[PeerAddress]) -> list[PeerAddress]:
+        """Return which of the known sources to ask first. Members come last, so that they do not serve everybody."""
+        for peer in filter(self._is_avoided, peers):
+            self.note_holder(peer)
+        wanted = [peer for peer in peers if not self._is_avoided(peer)]
+        return sorted(wanted, key=lambda peer: self._is_trusted(peer.id))
+
+    def _is_avoided(self, peer: PeerAddress) -> bool:
+        is_patient = _now_s() - self._last_progress_s < self._patience_s
+        return is_patient and peer.id in self._slow_peers and not self._is_trusted(peer.id)
 
     def note_failure(self, peer: PeerAddress, error: PeerUnreachable | InvalidData) -> None:
         """Remember a peer that is busy. Never propose one again that has lied or has not answered."""
@@ -105,25 +119,25 @@ class SourceSearch:
     async def wait_for_candidate(self) -> PeerAddress | None:
         """Pause, and return the next peer to ask. Return None if no holder is left, or after too long without data."""
         while self._holders:
-            await asyncio.sleep(self._pause_s)
-            first_pause_s = max(FIRST_PAUSE_SHARE * self._patience_s, MIN_PAUSE_S)
-            self._pause_s = min(max(2 * self._pause_s, first_pause_s), MAX_PAUSE_S)
             waited_s = _now_s() - self._last_progress_s
-            if waited_s > self._patience_s:
-                self.is_urgent = True
             if waited_s > MIN_SEARCH_S + 2 * self._patience_s:
                 break
+            await asyncio.sleep(min(max(self._pause_s, WAITED_SHARE * waited_s), MAX_PAUSE_S))
             if not self._candidates:
-                self._candidates = await self._list_candidates()
+                self._candidates = self._list_candidates()
             if self._holders and (not self._candidates or self._rng.random() < HOLDER_PROBABILITY):
-                return self._rng.choice(list(self._holders.values()))
-            if self._candidates and (peer := self._candidates.pop(0)).id not in self._failed:
+                peer = self._rng.choice(list(self._holders.values()))
+            elif self._candidates:
+                peer = self._candidates.pop(0)
+            else:
+                break
+            if peer.id not in self._failed and not self._is_avoided(peer):
                 return peer
         return None
 
 
 class RelayedDownload(MultipartDownload):
-    """A guest's download of a blob that has several parts.
+    """A guest's download of a blob.
 
     A *lane* finds a peer, downloads from it until it fails, is busy or is slow, and then finds the next. That may be
     the same one again. There is only one lane while the download is fast, because each takes one of the swarm's upload
@@ -133,80 +147,98 @@ class RelayedDownload(MultipartDownload):
     def __init__(self, search: SourceSearch, *args: Any) -> None:
         super().__init__(*args)
         self._search = search
-        self._num_requests = Counter[int]()
-        """The number of open requests for each missing part."""
-        self._in_use = set[bytes]()
-        self._is_slow = False
+        self._asked: dict[int, set[bytes]] = {}
+        """The peers that have an open request for each missing part."""
+        self._deadlines_s: dict[bytes, float] = {}
+        """When each peer that a lane is using will be late."""
+
+    async def fetch(self, sources: Sequence[PeerAddress], is_trusted: MemberCheck) -> Blob | None:
+        if self._num_bytes > PART_BYTES:
+            return await super().fetch(sources, is_trusted)
+        if await self._fetch_from_group((self._digest,), list(sources)):  # The blob is its only part.
+            return self._buffer.view(0, self._num_bytes)
+        return None
+
+    def _is_late(self, peer_id: bytes) -> bool:
+        return _now_s() > self._deadlines_s[peer_id]
 
     async def _download_parts(
         self, active: dict[bytes, PeerAddress], hashes: tuple[bytes, ...], missing: list[int]
     ) -> bool:
-        for peer in active.values():
-            self._search.note_holder(peer)
-        self._num_requests = Counter(dict.fromkeys(missing, 0))
-        first_choices = list(active.values())
+        self._asked = {index: set() for index in missing}
+        first_choices = self._search.sort_sources(list(active.values()))
         lanes = {asyncio.ensure_future(self._run_lane(first_choices, hashes))}
         try:
-            while lanes and self._num_requests:
-                num_missing = len(self._num_requests)
-                had_sources = set(self._in_use)
+            while lanes and self._asked:
                 done, lanes = await asyncio.wait(lanes, timeout=CHECK_S, return_when=asyncio.FIRST_COMPLETED)
                 for lane in done:
                     lane.result()
-                arrived_bytes = (num_missing - len(self._num_requests)) * self._get_part_bytes(0)
                 # A lane that is still searching is no reason for another one.
-                is_stuck = len(had_sources & self._in_use) >= len(lanes)
-                self._is_slow = not done and arrived_bytes < MIN_GOOD_BYTES_PER_S * CHECK_S
-                if self._is_slow and is_stuck and len(lanes) < MAX_LANES:
+                num_late = sum(map(self._is_late, self._deadlines_s))
+                if not done and num_late == len(lanes) < MAX_LANES:
                     lanes.add(asyncio.ensure_future(self._run_lane(first_choices, hashes)))
+            # A peer that was late, and has been overtaken, will not cost that time again.
+            overtaken = set(filter(self._is_late, self._deadlines_s))
+            self._slow_peers |= overtaken
+            self._senders -= overtaken
         finally:
             for lane in lanes:
                 lane.cancel()
             await asyncio.gather(*lanes, return_exceptions=True)
-        return not self._num_requests
+        return not self._asked
 
     async def _run_lane(self, first_choices: list[PeerAddress], hashes: tuple[bytes, ...]) -> None:
         """Download from one peer after another, until no part is missing or the search is over."""
-        while self._num_requests:
+        while self._asked:
             peer = first_choices.pop(0) if first_choices else await self._search.wait_for_candidate()
             if peer is None:
                 return
-            if peer.id in self._in_use:
+            if peer.id in self._deadlines_s:
                 continue
-            self._in_use.add(peer.id)
+            self._deadlines_s[peer.id] = _now_s()
+            self._search.note_holder(peer)  # The search must go on while this peer stalls.
             try:
                 # Most peers refuse, so only one request is sent at first.
                 if await self._fetch_next_part(peer, hashes):
                     await asyncio.gather(*(self._fetch_parts(peer, hashes) for _ in range(REQUESTS_PER_PEER)))
             finally:
-                self._in_use.discard(peer.id)
+                del self._deadlines_s[peer.id]
 
     async def _fetch_parts(self, peer: PeerAddress, hashes: tuple[bytes, ...]) -> None:
         while await self._fetch_next_part(peer, hashes):
             pass
 
+    def _choose_part(self, peer_id: bytes) -> int | None:
+        """A second request for a part wastes traffic, so it is sent only to get past a peer that is late."""
+        candidates = [
+            index for index, asked in self._asked.items() if peer_id not in asked and all(map(self._is_late, asked))
+        ]
+        return min(candidates, key=lambda index: len(self._asked[index]), default=None)
+
     async def _fetch_next_part(self, peer: PeerAddress, hashes: tuple[bytes, ...]) -> bool:
         """Download one part from `peer`. Return False if that fails or is slow, or if there is none to ask for."""
-        requests = self._num_requests
-        if not requests:
+        index = self._choose_part(peer.id)
+        if index is None:
             return False
-        index = min(requests, key=requests.__getitem__)
-        # A second request for a part wastes traffic, so it is sent only to get past a slow peer.
-        if requests[index] and not (self._is_slow and requests[index] < len(self._in_use)):
-            return False
-        requests[index] += 1
+        asked = self._asked[index]
+        asked.add(peer.id)
         start_s = _now_s()
+        # The open requests share the link, and may all end together.
+        open_bytes = sum(self._get_part_bytes(other) for other, peers in self._asked.items() if peer.id in peers)
+        self._deadlines_s[peer.id] = start_s + GRACE_S + open_bytes / MIN_GOOD_BYTES_PER_S
         try:
-            data = await self._fetch_checked_part(peer, hashes, index, is_urgent=self._search.is_urgent)
+            data = await self._fetch_checked_part(peer, hashes, index)
         except (PeerUnreachable, InvalidData) as error:
             self._errors.clear()  # Only the last is reported, and a search can collect any number.
             self._note_failure(peer, error)
             self._search.note_failure(peer, error)
-            if index in requests:
-                requests[index] -= 1
             return False
+        finally:
+            asked.discard(peer.id)
         self._search.note_holder(peer)
         self._search.note_progress()
-        if requests.pop(index, None) is not None:
+        if not self._is_late(peer.id):
+            self._slow_peers.discard(peer.id)
+        if self._asked.pop(index, None) is not None:
             await self._store_part(peer, hashes, index, data)
         return _now_s() - start_s < SLOW_PART_S

@@ -165,12 +165,11 @@ class Service:
                     total_bytes = await self._offload(blobs.size, request.hash)
                 except BlobMissing:
                     return _refuse_missing(request.hash)
-                num_bytes = _count_part_bytes(request, total_bytes)
-                if not self._uploads.admit(peer_id, num_bytes, is_urgent=request.is_urgent):
+                if not self._uploads.admit(peer_id, request, total_bytes):
                     return Refusal(reason="busy", text="this node is uploading to other peers; ask another one")
             reply = await self._offload(_read_part, blobs, request)
             if blobs is self._ledger.store.outbox and isinstance(reply, BlobPart):
-                self._uploads.count_own_update(len(reply.data))
+                self._uploads.make_way(len(reply.data))
             return reply
 
     async def _list_parts(self, blobs: BlobStorage, digest: bytes) -> Message:
@@ -216,10 +215,6 @@ def _read_part(blobs: BlobStorage, request: GetBlob) -> Message:
         return BlobPart(data=blobs.read_range(request.hash, request.offset, length), total_bytes=total_bytes)
     except (BlobMissing, StoreCorrupt):
         return _refuse_missing(request.hash)
-
-
-def _count_part_bytes(request: GetBlob, total_bytes: int) -> int:
-    return max(0, min(request.length, total_bytes - request.offset))
 
 
 def _refuse_missing(digest: bytes) -> Refusal:

@@ -1,150 +1,372 @@
 """Decide which non-members a node of a public run uploads to, and which it tells that it is busy.
 
-If a sealer served all guests at once, each would get so little of its link that all requests would time out. A node
-therefore has only a few *upload permits*. A guest that finishes quickly can pass the blob on, so the number of sources
-doubles again and again. A guest also uploads no more than it downloads, including its own updates, which spreads the
-traffic evenly. `relaying` is the side that downloads. See docs/design/aggregation.md.
+A node uploads to one peer at a time, which holds its *upload permit*. That peer soon passes the blob on, so the number
+of sources doubles again and again, and a fast link gives out more permits than a slow one. Two *allowances* limit the
+bytes and the time that a node spends on this. Hostile peers try to use them up, so each request has a `Priority`, and
+must leave a reserve for the higher ones. `relaying` is the side that downloads. See docs/design/aggregation.md.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection
-from dataclasses import dataclass
+import asyncio
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import TypeVar
 
+from spikemesh.swarm.codec import GetBlob
+from spikemesh.swarm.crdt import Record, Roster
+from spikemesh.swarm.crdt.aggregates import (
+    FRACTION_PER_ROUND,
+    RELAYED_COPIES,
+    compute_affordable_round_s,
+    compute_round_s,
+    estimate_delta_bytes,
+    estimate_guest_traffic,
+)
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.peers import PeerTable
 from spikemesh.swarm.transport import Transport
 from spikemesh.swarm.transport.base import SMALL_MESSAGE_BYTES
 
-NUM_PERMITS = 2
-"""The number of non-members that a node uploads to at a time. The second keeps the link busy if the first is slow."""
+Value = TypeVar("Value")
 
-LINGER_BYTES_PER_S = 1 << 20
-"""A peer keeps its permit for as long as its last request would take at this speed, so that it can ask again."""
+MIN_GRANT_BYTES = 4 << 20
+"""A permit *grants* one aggregate, or as much of a larger blob, but at least this much. Then the peer competes anew."""
 
-TURN_S = 60.0
-"""A peer loses its permit to an equal that has held this node's permits for this much less time."""
+TICK_S = 0.25
+LINGER_S = 1.0
+"""A peer keeps its permit for this long while it asks for the next part."""
 
-MAX_DRAIN_S = 300.0
-"""At a sealer, no further turn ends while the replies of the last one are on their way, for at most this long."""
+MAX_PERMIT_S = 60.0
+FIRST_UPLINK_BYTES_PER_S = 125_000
+"""A permit expires after twice the time that the node's link needs, which it assumes to be this fast at first."""
 
-FORGET_AFTER_S = 3600.0
-"""How often a node forgets for how long each established guest has held its permits."""
+BUSY_SHARE = 0.5
+MAX_BUSY_S = 60.0
+"""A node uploads to non-members for at most this share of its time, and can save up this much of it."""
 
-FIRST_ALLOWANCE_BYTES = 64 << 20
-MAX_ALLOWANCE_BYTES = 512 << 20
-"""The most upload that a guest can save up. This keeps a quiet week from being followed by a very busy day."""
+FIRST_GRANTS = 8
+"""A guest starts with an allowance of this many grants."""
+
+MAX_RELAYED_COPIES = 3.0
+"""A guest uploads at most this many times what it downloads. Fast links can then do most of the relaying."""
+
+INITIAL_WEIGHTS_COPIES = 2
+"""How often a newcomer passes on the initial weights. With fewer than two, a crowd would get them one by one."""
+
+MEMBER_COPIES = 3.5
+MEMBER_BYTES_PER_S = 4e9 / 86_400
+"""A member's allowance grows by this many copies of each delta, and also steadily, for newcomers."""
+
+MIN_MODEL_BYTES = 200_000_000
+"""A member's allowance holds five models of at least this size."""
+
+FIRST_COPIES = 3
+SPREAD_BYTES_PER_S = 100_000
+"""A member uploads this many copies of a new delta, and gives the guests one second per that many bytes to spread it.
+
+Whoever lacks it after that time gets it from the member, because the first copies may have been withheld.
+"""
+
+SENIOR_QUIET_S = 60.0
+"""A newcomer that has not asked for this long is passed over."""
+
+MAX_REMEMBERED = 1024
+"""The most keys, and the most deltas, whose past uploads a node remembers."""
+
+MAX_COUNTED_GRANTS = 256
+"""A node halves its counts of past grants whenever they exceed this in total."""
 
 
-@dataclass
+def compute_relayed_copies(roster: Roster) -> float:
+    """Return how many bytes a guest may relay for each that it downloads, which is what its monthly limit leaves."""
+    num_coordinates = roster.genesis.num_coordinates
+    num_aggregators = max(1, len(roster.sealers))
+    spare_share = compute_round_s(roster) / compute_affordable_round_s(num_coordinates, num_aggregators) - 1
+    if spare_share < 0:  # The organizer has set shorter rounds, in which the limit would leave too little.
+        return MAX_RELAYED_COPIES
+    traffic = estimate_guest_traffic(num_coordinates, num_aggregators)
+    spare_copies = spare_share * sum(traffic) / traffic.download_bytes
+    return min(RELAYED_COPIES + spare_copies, MAX_RELAYED_COPIES)
+
+
+class Priority(IntEnum):
+    """The priority of a request, highest first. The *model* is the initial weights and the chunks."""
+
+    ESTABLISHED = 0
+    """An established guest asks for a delta, or for another blob that is not part of the model."""
+    SLOT = 1
+    """Another guest with a slot at this node does."""
+    SENIOR = 2
+    """Of the newcomers that ask this node for the model, the one with the oldest slot does."""
+    NEW = 3
+    """Another newcomer with a slot asks for the model, or any other key for a delta."""
+    LAST = 4
+    """Any other key asks for the model, or a key has taken far more than its share of the deltas."""
+
+
+@dataclass(kw_only=True)
+class _Allowance:
+    """A token bucket. A request must leave one `reserve` for each higher priority."""
+
+    level: float
+    maximum: float
+    reserve: float
+
+    def add(self, amount: float) -> None:
+        self.level = min(self.level + amount, self.maximum)
+
+    def covers(self, amount: float, priority: Priority) -> bool:
+        return self.level - amount >= priority * self.reserve
+
+
+class _Usage:
+    """How many grants each of the keys that ask has got lately."""
+
+    def __init__(self) -> None:
+        self._counts: dict[bytes, float] = {}
+        self._num_fair = 0.0
+        """The grants to keys that were not greedy. One greedy key could otherwise raise the mean for its friends."""
+
+    def is_greedy(self, key: bytes) -> bool:
+        """Return whether `key` has got more than twice the mean. A key that is always refused lowers that mean."""
+        count = self._counts.get(key, 0.0)
+        _remember(self._counts, key, count)
+        mean = self._num_fair / len(self._counts)
+        return count > 2 * mean + 0.5
+
+    def count_grant(self, key: bytes) -> None:
+        if not self.is_greedy(key):
+            self._num_fair += 1
+        self._counts[key] += 1
+        if self._num_fair > MAX_COUNTED_GRANTS:
+            self._num_fair /= 2
+            self._counts = {other: count / 2 for other, count in self._counts.items()}
+
+
+@dataclass(kw_only=True)
+class _Granted:
+    """How much of a delta, or for a newcomer, a node has granted, and when it was first or last asked for that."""
+
+    asked_s: float
+    num_bytes: int = 0
+
+
+@dataclass(kw_only=True)
 class _Permit:
+    priority: Priority
     taken_s: float
-    reserved_until_s: float
+    active_s: float
+    """When the peer last asked, or was last seen to be receiving."""
+    sent_bytes: int = 0
+    remaining_bytes: dict[bytes, int] = field(default_factory=dict)
+    """What the peer has been granted and has not asked for yet, by the blob's hash."""
+
+
+class _Link:
+    """Shares a node's uplink between the holders of permits, the node's own update and the rest of the household."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._bytes_per_s: float = FIRST_UPLINK_BYTES_PER_S
+        self.permits: dict[bytes, _Permit] = {}
+        self.time = _Allowance(level=MAX_BUSY_S, maximum=MAX_BUSY_S, reserve=MAX_BUSY_S / 6)
+        self.own_update_end_s = 0.0
+
+    def make_way(self, num_bytes: int, now_s: float) -> None:
+        self.own_update_end_s = max(self.own_update_end_s, now_s) + num_bytes / self._bytes_per_s
+
+    def is_free(self, peer_id: bytes, priority: Priority) -> bool:
+        """Return whether a peer may have a permit. It does not wait for a holder with a lower priority."""
+        others = [permit for holder, permit in self.permits.items() if holder != peer_id]
+        return all(permit.priority > priority for permit in others) and self.time.covers(0, priority)
+
+    def release_permits(self, now_s: float) -> None:
+        """Release the permits of the peers that have finished or left, and of those that take too long."""
+        for holder, permit in list(self.permits.items()):
+            if self._transport.is_sending(holder):
+                permit.active_s = now_s
+            linger_s = LINGER_S if any(permit.remaining_bytes.values()) else TICK_S / 2
+            max_s = min(LINGER_S + 2 * permit.sent_bytes / self._bytes_per_s, MAX_PERMIT_S)
+            if now_s > permit.active_s + linger_s:
+                duration_s = permit.active_s + TICK_S - permit.taken_s
+                self._release(holder, permit.sent_bytes / duration_s)
+            elif now_s > permit.taken_s + max_s:
+                self._release(holder, 0.0)
+
+    def _release(self, holder: bytes, bytes_per_s: float) -> None:
+        """The peer may have been the slow side, so the link's estimate falls only slowly, and not for a stranger."""
+        permit = self.permits.pop(holder)
+        lowest_share = 0.75 if permit.priority <= Priority.SLOT else 1.0
+        lowest = max(lowest_share * self._bytes_per_s, FIRST_UPLINK_BYTES_PER_S)
+        self._bytes_per_s = min(max(bytes_per_s, lowest), 4 * self._bytes_per_s)
 
 
 class Uploads:
-    """The upload permits of a node, and a guest's *allowance*, which is how much more it is willing to upload.
+    """The upload permits and the allowances of a node.
 
     Attributes:
         favored_keys: The non-members that come before other new keys, the most favored one first. An aggregator
             puts its slots' holders here.
-        is_paused: Whether the node needs its uplink for its own outbox, and tells all non-members that it is busy.
     """
 
     def __init__(self, context: NodeContext, peers: PeerTable, transport: Transport) -> None:
         self._context = context
         self._is_established = peers.is_established
-        self._transport = transport
-        self._permits: dict[bytes, _Permit] = {}
-        self._earlier_use_s: dict[bytes, float] = {}
-        """For how long established guests have held permits before. Other keys are free, so theirs means nothing."""
-        self._forget_at_s = 0.0
-        self._displaced = b""  # The peer that has last had to give way.
-        self._drained_s = 0.0
-        self._allowance_bytes = FIRST_ALLOWANCE_BYTES
-        self._credited_bytes = 0
+        self._link = _Link(transport)
+        self._has_permits = asyncio.Event()
+        # New keys are free, so they must not make the node forget what the established ones have taken.
+        self._usage = {True: _Usage(), False: _Usage()}
+        self._deltas: dict[bytes, _Granted] = {}
+        self._newcomers: dict[bytes, _Granted] = {}
         self.favored_keys: Collection[bytes] = ()
-        self.is_paused = False
 
-    def count_own_update(self, num_bytes: int) -> None:
-        """Take a part of this guest's own update out of the allowance. It is always sent, and needs no permit."""
-        self._credit_downloads()
-        self._spend(num_bytes)
+        genesis = context.ledger.genesis
+        fragment_coordinates = genesis.num_coordinates // genesis.num_fragments
+        aggregate_bytes = estimate_delta_bytes(fragment_coordinates, FRACTION_PER_ROUND)
+        self._grant_bytes = int(max(1.25 * aggregate_bytes, MIN_GRANT_BYTES))  # Fragments differ in size.
+        self._model_bytes = max(2.5 * genesis.init_bytes, MIN_MODEL_BYTES)  # The chunks are larger than the weights.
 
-    def admit(self, peer_id: bytes, num_bytes: int, *, is_urgent: bool) -> bool:
-        """Return whether to send `num_bytes` of a blob to a non-member now. If so, they are counted as sent.
+        first_bytes = FIRST_GRANTS * self._grant_bytes
+        max_bytes = first_bytes + INITIAL_WEIGHTS_COPIES * genesis.init_bytes
+        self._guest_bytes = _Allowance(level=first_bytes, maximum=max_bytes, reserve=self._grant_bytes)
+        max_bytes = len(Priority) * self._model_bytes
+        self._member_bytes = _Allowance(level=max_bytes, maximum=max_bytes, reserve=self._model_bytes)
+        self._credited_bytes = 0
+        self._credited_s = context.clock.monotonic_s()
 
-        Args:
-            is_urgent: Whether the peer has waited for so long that the allowance must give way. Peers that download in
-                order to use up everybody's allowance could otherwise stop the run.
-        """
-        if num_bytes <= SMALL_MESSAGE_BYTES and peer_id not in self._permits:
-            return True  # A refusal and a second request would cost almost as much.
-        if self.is_paused:
-            return False
-        self._credit_downloads()
-        if self._allowance_bytes <= 0 and not is_urgent and not self._context.is_member:
-            return False
+    async def run(self) -> None:
+        """Watch the permits until canceled."""
+        clock = self._context.clock
+        self._credit_downloads(INITIAL_WEIGHTS_COPIES)  # A node downloads nothing else before it runs.
+        while True:
+            await self._has_permits.wait()
+            while self._link.permits:
+                await clock.sleep(TICK_S)
+                self._credit_time()
+                self._link.time.add(-TICK_S)
+                self._link.release_permits(clock.monotonic_s())
+            self._has_permits.clear()
 
+    def count_records(self, records: Sequence[Record]) -> None:
+        """Let a member upload the deltas of records that have joined its tail."""
+        self._member_bytes.add(MEMBER_COPIES * sum(record.body.delta_bytes for record in records))
+
+    def make_way(self, num_bytes: int) -> None:
+        """Relay nothing while a part of this guest's own update is on its way. That needs no permit or allowance."""
+        self._link.make_way(num_bytes, self._context.clock.monotonic_s())
+
+    def admit(self, peer_id: bytes, request: GetBlob, total_bytes: int) -> bool:
+        """Return whether to send a non-member a part of a blob of `total_bytes` now. If so, it is counted as sent."""
         now_s = self._context.clock.monotonic_s()
-        permit = self._permits.get(peer_id)
-        if permit is None or self._is_abandoned(peer_id, now_s):
-            if not self._make_room(peer_id, now_s):
+        self._credit_time()
+        self._credit_downloads(compute_relayed_copies(self._context.ledger.roster))
+        allowance = self._member_bytes if self._context.is_member else self._guest_bytes
+        rest_bytes = max(0, total_bytes - request.offset)
+        num_bytes = min(request.length, rest_bytes)
+
+        if total_bytes <= SMALL_MESSAGE_BYTES:  # It does not occupy the link, and so needs no permit.
+            if not allowance.covers(num_bytes, self._choose_priority(peer_id, request.hash, now_s)):
                 return False
-            permit = _Permit(taken_s=now_s, reserved_until_s=now_s)
-            self._permits[peer_id] = permit
-        permit.reserved_until_s = max(permit.reserved_until_s, now_s + num_bytes / LINGER_BYTES_PER_S)
-        self._spend(num_bytes)
-        return True
-
-    def _spend(self, num_bytes: int) -> None:
-        self._allowance_bytes = max(self._allowance_bytes - num_bytes, -MAX_ALLOWANCE_BYTES)
-
-    def _credit_downloads(self) -> None:
-        downloaded_bytes = self._context.downloader.num_downloaded_bytes
-        earned_bytes = downloaded_bytes - self._credited_bytes
-        self._allowance_bytes = min(self._allowance_bytes + earned_bytes, MAX_ALLOWANCE_BYTES)
-        self._credited_bytes = downloaded_bytes
-
-    def _is_abandoned(self, holder: bytes, now_s: float) -> bool:
-        return now_s >= self._permits[holder].reserved_until_s and not self._transport.is_sending(holder)
-
-    def _make_room(self, peer_id: bytes, now_s: float) -> bool:
-        """Free the abandoned permits, or one whose holder must give way to `peer_id`. Return whether one is free."""
-        if now_s >= self._forget_at_s:
-            self._earlier_use_s.clear()
-            self._forget_at_s = now_s + FORGET_AFTER_S
-        for holder in list(self._permits):
-            if self._is_abandoned(holder, now_s):
-                self._release(holder, self._permits[holder].reserved_until_s)
-        if len(self._permits) < NUM_PERMITS:
+            allowance.add(-num_bytes)
             return True
-
-        # If all guests took turns, none would have a whole blob, and could pass it on, until all have. The one with the
-        # oldest slot therefore keeps its permit. The others take turns with the second, in case it stalls.
-        rivals = [key for key in self.favored_keys if key == peer_id or key in self._permits]
-        oldest = max(rivals, key=self._is_established, default=None)
-
-        def compute_rank(key: bytes, current_use_s: float) -> tuple[bool, bool, bool, float]:
-            """Established guests come first, and then newcomers with a slot. Ties go to the key served least."""
-            is_established = self._is_established(key)
-            use_s = self._earlier_use_s.get(key, 0.0) + current_use_s
-            return is_established, is_established or key in rivals, key == oldest, -use_s
-
-        ranks = {holder: compute_rank(holder, now_s - permit.taken_s) for holder, permit in self._permits.items()}
-        lowest = min(ranks, key=ranks.__getitem__)
-        # Turns that end faster than their last replies arrive would split a slow link until all requests time out.
-        is_draining = now_s < self._drained_s and self._transport.is_sending(self._displaced)
-        turn_s = math.inf if rivals and is_draining else TURN_S
-        if compute_rank(peer_id, turn_s) <= ranks[lowest]:
+        if now_s < self._link.own_update_end_s:
             return False
-        self._displaced = lowest
-        self._drained_s = now_s + MAX_DRAIN_S
-        self._release(lowest, now_s)
+
+        permit = self._link.permits.get(peer_id)
+        if permit is None or permit.remaining_bytes.get(request.hash, 0) < num_bytes:
+            # Only a whole delta can be passed on, so there must be room for the rest of it.
+            grant_bytes = max(num_bytes, min(rest_bytes, self._grant_bytes))
+            priority = self._choose_priority(peer_id, request.hash, now_s)
+            if not (self._link.is_free(peer_id, priority) and allowance.covers(grant_bytes, priority)):
+                return False
+            if self._has_seeded(request.hash, total_bytes, priority):
+                return False
+            permit = self._grant(peer_id, request.hash, grant_bytes, priority)
+        elif not allowance.covers(num_bytes, permit.priority):
+            return False
+
+        permit.remaining_bytes[request.hash] -= num_bytes
+        permit.sent_bytes += num_bytes
+        permit.active_s = now_s
+        allowance.add(-num_bytes)
         return True
 
-    def _release(self, holder: bytes, end_s: float) -> None:
-        permit = self._permits.pop(holder)
-        if self._is_established(holder):
-            self._earlier_use_s[holder] = self._earlier_use_s.get(holder, 0.0) + end_s - permit.taken_s
+    def _credit_time(self) -> None:
+        elapsed_s = self._context.clock.monotonic_s() - self._credited_s
+        self._credited_s += elapsed_s
+        self._link.time.add(BUSY_SHARE * elapsed_s)
+        self._member_bytes.add(MEMBER_BYTES_PER_S * elapsed_s)
+
+    def _credit_downloads(self, num_copies: float) -> None:
+        new_bytes = self._context.downloader.num_downloaded_bytes - self._credited_bytes
+        self._credited_bytes += new_bytes
+        self._guest_bytes.add(num_copies * new_bytes)
+
+    def _is_model(self, digest: bytes) -> bool:
+        """Return whether only a newcomer needs this blob. Every node needs the deltas and the pages."""
+        ledger = self._context.ledger
+        if digest not in ledger.manifest.signed.blobs:
+            return digest == ledger.genesis.init_hash
+        return all(blob.hash != digest for blob in ledger.manifest.body.pages_and_buffers)
+
+    def _choose_priority(self, peer_id: bytes, digest: bytes, now_s: float) -> Priority:
+        has_slot = peer_id in self.favored_keys
+        if self._is_model(digest):
+            return self._choose_newcomer_priority(peer_id, now_s) if has_slot else Priority.LAST
+        is_established = self._is_established(peer_id)
+        if self._usage[is_established].is_greedy(peer_id):
+            return Priority.LAST
+        if is_established:
+            return Priority.ESTABLISHED
+        return Priority.SLOT if has_slot else Priority.NEW
+
+    def _choose_newcomer_priority(self, peer_id: bytes, now_s: float) -> Priority:
+        """If all newcomers took turns, none would have the whole model, and could pass it on, until all have it."""
+        newcomer = self._newcomers.get(peer_id, _Granted(asked_s=now_s))
+        newcomer.asked_s = now_s
+        _remember(self._newcomers, peer_id, newcomer)
+        if newcomer.num_bytes > self._model_bytes:
+            return Priority.LAST
+
+        def is_waiting(key: bytes) -> bool:
+            other = self._newcomers.get(key)
+            return other is not None and other.num_bytes <= self._model_bytes and now_s < other.asked_s + SENIOR_QUIET_S
+
+        senior = next(filter(is_waiting, self.favored_keys))
+        return Priority.SENIOR if peer_id == senior else Priority.NEW
+
+    def _has_seeded(self, digest: bytes, total_bytes: int, priority: Priority) -> bool:
+        """Return whether this member leaves a delta to the guests for now. Most of the first copies are for its own."""
+        delta = self._deltas.get(digest)
+        if delta is None or not self._context.is_member:
+            return False
+        is_new = self._context.clock.monotonic_s() < delta.asked_s + total_bytes / SPREAD_BYTES_PER_S
+        num_copies = FIRST_COPIES if priority <= Priority.SLOT else 1
+        return is_new and delta.num_bytes >= num_copies * total_bytes
+
+    def _grant(self, peer_id: bytes, digest: bytes, grant_bytes: int, priority: Priority) -> _Permit:
+        """Give a peer a permit, or extend the one that it has."""
+        now_s = self._context.clock.monotonic_s()
+        if not self._is_model(digest):
+            self._usage[self._is_established(peer_id)].count_grant(peer_id)
+            delta = self._deltas.get(digest, _Granted(asked_s=now_s))
+            delta.num_bytes += grant_bytes
+            _remember(self._deltas, digest, delta)
+        elif peer_id in self._newcomers:
+            self._newcomers[peer_id].num_bytes += grant_bytes
+
+        permit = self._link.permits.setdefault(peer_id, _Permit(priority=priority, taken_s=now_s, active_s=now_s))
+        permit.priority = priority
+        permit.remaining_bytes[digest] = grant_bytes
+        self._has_permits.set()
+        return permit
+
+
+def _remember(table: dict[bytes, Value], key: bytes, value: Value) -> None:
+    """Store a value. In a full table, it replaces the one that was stored longest ago."""
+    table.pop(key, None)
+    table[key] = value
+    if len(table) > MAX_REMEMBERED:
+        del table[next(iter(table))]

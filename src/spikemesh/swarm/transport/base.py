@@ -113,6 +113,8 @@ class Limits:
     max_requests: int = 32
     max_requests_per_peer: int = 8
     max_connections: int = 128
+    max_guest_connections: int = 256
+    """Further connections, for established guests. An aggregator's would otherwise reconnect for most check-ins."""
     max_connections_per_peer: int = 4
     max_non_member_bytes: int = 64 << 20
     """Total size of the requests from non-members, and of the replies to them, that are in progress."""

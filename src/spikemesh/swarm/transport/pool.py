@@ -126,6 +126,9 @@ class ConnectionPool:
         while len(self) > self._limits.max_connections:
             connections = self.all()
             peer_ids = [connection.peer_id for connection in connections]
+            num_guests = min(sum(map(is_established, peer_ids)), self._limits.max_guest_connections)
+            if len(connections) <= self._limits.max_connections + num_guests:
+                return
             evictable = set(list_evictable(peer_ids, is_member, is_established))
             candidates = [connection for connection in connections if connection.peer_id in evictable]
             candidates.sort(key=lambda connection: connection.opened_s)
