@@ -10,12 +10,13 @@ import asyncio
 import contextlib
 import random
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
 from spikemesh.errors import PeerRefused, PeerUnreachable
-from spikemesh.swarm.codec import BlobPart, decode_message
+from spikemesh.swarm.codec import BlobPart, GetBlob, decode_message
 from spikemesh.swarm.transport import Handler, Limits, MemberCheck, PeerAddress, TransportStatistics, assume_stranger
 from spikemesh.swarm.transport.base import SMALL_MESSAGE_BYTES
 from spikemesh.swarm.transport.pool import ConnectionPool
@@ -55,14 +56,14 @@ class LimitedNetwork:
 
     Attributes:
         bytes_per_s: The default speed of a node's link, in each direction.
-        blob_scale: Each byte of a blob stands for this many.
+        find_real_bytes: Returns the size of the blob for which one with this hash and size stands.
         manifest_bytes: What a message with a manifest is larger than it looks, because the real model has more chunks.
         pair_bytes: The traffic between each two nodes, in both directions.
     """
 
     bytes_per_s: float
     rng: random.Random
-    blob_scale: int = 1
+    find_real_bytes: Callable[[bytes, int], float] = lambda digest, num_bytes: num_bytes
     manifest_bytes: int = 0
     transports: dict[bytes, LimitedTransport] = field(default_factory=dict)
     pair_bytes: Any = field(default_factory=Counter)
@@ -252,7 +253,7 @@ class LimitedTransport:
             async with server._dispatcher.handler_permits.hold(own_id):
                 reply = await server._dispatcher.handler(own_id, message)
             connection.check_open()
-            num_bytes = self._weigh(reply)
+            num_bytes = self._weigh_part(message, reply) if kind == "blob" else self._weigh(reply)
             is_tracked = num_bytes > SMALL_MESSAGE_BYTES and not server.is_member(own_id)
             with server._dispatcher.track_large_reply(own_id) if is_tracked else contextlib.nullcontext():
                 await network.carry(server, self, num_bytes, kind, connection)
@@ -263,11 +264,19 @@ class LimitedTransport:
 
     def _weigh(self, message: bytes) -> int:
         """Return the size of the real message that this one stands for."""
-        if message.startswith(b"\xa4blob", 6):
-            data_bytes = _get_data_bytes(message)
-            return len(message) + (self._network.blob_scale - 1) * data_bytes
         has_manifest = message.startswith(b"\xa4sync", 6) and b"\xa8manifest" in message
         return len(message) + has_manifest * self._network.manifest_bytes
+
+    def _weigh_part(self, request: bytes, reply: bytes) -> int:
+        """Return the size of the real reply to a request for a blob."""
+        if not reply.startswith(b"\xa4blob", 6):
+            return len(reply)
+        asked = decode_message(request)
+        part = decode_message(reply)
+        assert isinstance(asked, GetBlob) and isinstance(part, BlobPart)
+        share = len(part.data) / max(1, part.total_bytes)
+        real_bytes = share * self._network.find_real_bytes(asked.hash, part.total_bytes)
+        return len(reply) - len(part.data) + round(real_bytes)
 
     def is_sending(self, peer_id: bytes) -> bool:
         return self._dispatcher.is_sending(peer_id)
@@ -286,9 +295,3 @@ def _classify(request: bytes) -> str:
     if request.startswith(b"\xa8get_blob", 6):
         return "blob"
     return "gossip" if request.startswith((b"\xa4sync", b"\xa5hello"), 6) else "other"
-
-
-def _get_data_bytes(blob_part: bytes) -> int:
-    message = decode_message(blob_part)
-    assert isinstance(message, BlobPart)
-    return len(message.data)

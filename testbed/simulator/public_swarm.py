@@ -1,13 +1,14 @@
 """A public run with the sizes and times of a large preset, on real nodes with a model that is 8,192 times smaller.
 
 Each byte of a delta, of a chunk or of the initial weights stands for `SCALE` bytes, both on the links and in all of a
-node's limits that are given in bytes. Three things do not shrink with the model, and are replaced:
+node's limits that are given in bytes. Four things do not shrink with the model, and are replaced:
 
 - A node requests four parts of 1 MiB from a peer at once. They share the link and so arrive together. Here, one request
   for a part of 4 MiB stands for them, and has their timeout.
 - The small model of `10b` has two chunks, not 10,386. A node that needs chunks downloads that many stand-ins of the
   real size, which every node has that has caught up. It then gets the two chunks for free.
 - A page of the history is as large as in the real run. Its download is one such stand-in.
+- A small aggregate has a large header, and encodes its positions badly. On the links, it has the real one's size.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import random
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import asdict, dataclass
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from unittest import mock
 
@@ -35,7 +36,12 @@ from spikemesh.run.download.initial_weights import download_initial_weights
 from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import PART_BYTES, compute_run_id
 from spikemesh.swarm.crdt import BlobRef, Manifest, Record, Update
-from spikemesh.swarm.crdt.aggregates import compute_affordable_round_s, compute_default_round_s
+from spikemesh.swarm.crdt.aggregates import (
+    compute_affordable_round_s,
+    compute_aggregate_fraction,
+    compute_default_round_s,
+    estimate_delta_bytes,
+)
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
@@ -225,7 +231,10 @@ class PublicSwarm:
         num_chunks = num_chunks or count_chunks(setup.num_parameters)
         manifest_bytes = 40 * count_chunks(setup.num_parameters)
         self.network = LimitedNetwork(
-            bytes_per_s=LINK_BYTES_PER_S, rng=self.rng, blob_scale=SCALE, manifest_bytes=manifest_bytes
+            bytes_per_s=LINK_BYTES_PER_S,
+            rng=self.rng,
+            find_real_bytes=cache(self._find_real_bytes),
+            manifest_bytes=manifest_bytes,
         )
         self.aggregators: list[Node] = []
         self.guests: list[SimulatedGuest] = []
@@ -262,6 +271,16 @@ class PublicSwarm:
         for result in results:
             if isinstance(result, Exception):
                 raise result
+
+    def _find_real_bytes(self, digest: bytes, num_bytes: int) -> float:
+        """Return the size for which a blob stands. Call this when it is first sent, while an aggregate is still new."""
+        setup = self._setup
+        for aggregator in self.aggregators:
+            for record in aggregator.ledger.records.iter_newest(NUM_AGGREGATORS * setup.num_fragments):
+                if record.body.delta_hash == digest and record.body.aggregate is not None:
+                    fraction = compute_aggregate_fraction(setup.num_aggregators)
+                    return estimate_delta_bytes(setup.num_parameters // setup.num_fragments, fraction)
+        return SCALE * num_bytes
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run `work` in the background until the swarm is closed."""
@@ -326,6 +345,11 @@ class PublicSwarm:
 
     def _use_stand_ins(self, node: Node, blobs: _Blobs) -> None:
         catch_up = node.catch_up
+        page_digest = next(iter(self._stand_ins))
+        is_model = node.uploads._is_model
+
+        def is_model_or_stand_in(digest: bytes) -> bool:
+            return is_model(digest) or (digest in self._stand_ins and digest != page_digest)
 
         def copy_from_aggregator(digest: bytes) -> None:
             for aggregator in self.aggregators:
@@ -333,8 +357,7 @@ class PublicSwarm:
                     blobs.put_verified(digest, aggregator.ledger.store.blobs.get(digest))
 
         async def fetch_page(page: BlobRef, sources: Sequence[Source]) -> None:
-            digest, data = next(iter(self._stand_ins.items()))
-            await catch_up.download(digest, len(data), sources)
+            await catch_up.download(page_digest, len(self._stand_ins[page_digest]), sources)
             copy_from_aggregator(page.hash)
 
         async def download_chunks(sizes: dict[bytes, int], sources: Sequence[Source]) -> None:
@@ -361,8 +384,7 @@ class PublicSwarm:
             is_newcomer = not blobs.stand_ins
             return not is_newcomer and CatchUp._are_deltas_cheaper(catch_up, start, manifest)
 
-        is_model = node.uploads._is_model
-        node.uploads._is_model = lambda digest: digest in self._stand_ins or is_model(digest)  # type: ignore[method-assign]
+        node.uploads._is_model = is_model_or_stand_in  # type: ignore[method-assign]
         catch_up._are_deltas_cheaper = are_deltas_cheaper  # type: ignore[method-assign]
         catch_up._fetch_unless_stored = fetch_page  # type: ignore[assignment, method-assign]
         catch_up._download_chunks = download_chunks  # type: ignore[method-assign]

@@ -32,7 +32,7 @@ from spikemesh.swarm.transport.base import SMALL_MESSAGE_BYTES
 Value = TypeVar("Value")
 
 MIN_GRANT_BYTES = 4 << 20
-"""A permit *grants* one aggregate, or as much of a larger blob, but at least this much. Then the peer competes anew."""
+"""A permit *grants* one blob, up to the size of two aggregates or this, if that is more. Then the peer asks anew."""
 
 TICK_S = 0.25
 LINGER_S = 1.0
@@ -46,7 +46,7 @@ BUSY_SHARE = 0.5
 MAX_BUSY_S = 60.0
 """A node uploads to non-members for at most this share of its time, and can save up this much of it."""
 
-FIRST_GRANTS = 8
+FIRST_GRANTS = 6
 """A guest starts with an allowance of this many grants."""
 
 MAX_RELAYED_COPIES = 3.0
@@ -146,11 +146,16 @@ class _Usage:
 
 
 @dataclass(kw_only=True)
-class _Granted:
-    """How much of a delta, or for a newcomer, a node has granted, and when it was first or last asked for that."""
+class _Delta:
+    first_granted_s: float
+    sent_bytes: int = 0
 
+
+@dataclass(kw_only=True)
+class _Newcomer:
     asked_s: float
-    num_bytes: int = 0
+    """When it last asked for a part of the model."""
+    granted_bytes: int = 0
 
 
 @dataclass(kw_only=True)
@@ -218,14 +223,14 @@ class Uploads:
         self._has_permits = asyncio.Event()
         # New keys are free, so they must not make the node forget what the established ones have taken.
         self._usage = {True: _Usage(), False: _Usage()}
-        self._deltas: dict[bytes, _Granted] = {}
-        self._newcomers: dict[bytes, _Granted] = {}
+        self._deltas: dict[bytes, _Delta] = {}
+        self._newcomers: dict[bytes, _Newcomer] = {}
         self.favored_keys: Collection[bytes] = ()
 
         genesis = context.ledger.genesis
         fragment_coordinates = genesis.num_coordinates // genesis.num_fragments
         aggregate_bytes = estimate_delta_bytes(fragment_coordinates, FRACTION_PER_ROUND)
-        self._grant_bytes = int(max(1.25 * aggregate_bytes, MIN_GRANT_BYTES))  # Fragments differ in size.
+        self._grant_bytes = int(max(2 * aggregate_bytes, MIN_GRANT_BYTES))  # Fragments differ in size.
         self._model_bytes = max(2.5 * genesis.init_bytes, MIN_MODEL_BYTES)  # The chunks are larger than the weights.
 
         first_bytes = FIRST_GRANTS * self._grant_bytes
@@ -288,6 +293,8 @@ class Uploads:
             return False
 
         permit.remaining_bytes[request.hash] -= num_bytes
+        if request.hash in self._deltas:
+            self._deltas[request.hash].sent_bytes += num_bytes
         permit.sent_bytes += num_bytes
         permit.active_s = now_s
         allowance.add(-num_bytes)
@@ -324,15 +331,17 @@ class Uploads:
 
     def _choose_newcomer_priority(self, peer_id: bytes, now_s: float) -> Priority:
         """If all newcomers took turns, none would have the whole model, and could pass it on, until all have it."""
-        newcomer = self._newcomers.get(peer_id, _Granted(asked_s=now_s))
+        newcomer = self._newcomers.get(peer_id, _Newcomer(asked_s=now_s))
         newcomer.asked_s = now_s
         _remember(self._newcomers, peer_id, newcomer)
-        if newcomer.num_bytes > self._model_bytes:
+        if newcomer.granted_bytes > self._model_bytes:
             return Priority.LAST
 
         def is_waiting(key: bytes) -> bool:
             other = self._newcomers.get(key)
-            return other is not None and other.num_bytes <= self._model_bytes and now_s < other.asked_s + SENIOR_QUIET_S
+            if other is None or other.granted_bytes > self._model_bytes:
+                return False
+            return now_s < other.asked_s + SENIOR_QUIET_S
 
         senior = next(filter(is_waiting, self.favored_keys))
         return Priority.SENIOR if peer_id == senior else Priority.NEW
@@ -342,20 +351,18 @@ class Uploads:
         delta = self._deltas.get(digest)
         if delta is None or not self._context.is_member:
             return False
-        is_new = self._context.clock.monotonic_s() < delta.asked_s + total_bytes / SPREAD_BYTES_PER_S
+        is_new = self._context.clock.monotonic_s() < delta.first_granted_s + total_bytes / SPREAD_BYTES_PER_S
         num_copies = FIRST_COPIES if priority <= Priority.SLOT else 1
-        return is_new and delta.num_bytes >= num_copies * total_bytes
+        return is_new and delta.sent_bytes >= num_copies * total_bytes
 
     def _grant(self, peer_id: bytes, digest: bytes, grant_bytes: int, priority: Priority) -> _Permit:
         """Give a peer a permit, or extend the one that it has."""
         now_s = self._context.clock.monotonic_s()
         if not self._is_model(digest):
             self._usage[self._is_established(peer_id)].count_grant(peer_id)
-            delta = self._deltas.get(digest, _Granted(asked_s=now_s))
-            delta.num_bytes += grant_bytes
-            _remember(self._deltas, digest, delta)
+            _remember(self._deltas, digest, self._deltas.get(digest, _Delta(first_granted_s=now_s)))
         elif peer_id in self._newcomers:
-            self._newcomers[peer_id].num_bytes += grant_bytes
+            self._newcomers[peer_id].granted_bytes += grant_bytes
 
         permit = self._link.permits.setdefault(peer_id, _Permit(priority=priority, taken_s=now_s, active_s=now_s))
         permit.priority = priority
