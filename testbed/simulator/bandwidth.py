@@ -254,7 +254,7 @@ class LimitedTransport:
                 reply = await server._dispatcher.handler(own_id, message)
             connection.check_open()
             num_bytes = self._weigh_part(message, reply) if kind == "blob" else self._weigh(reply)
-            is_tracked = num_bytes > SMALL_MESSAGE_BYTES and not server.is_member(own_id)
+            is_tracked = num_bytes > SMALL_MESSAGE_BYTES
             with server._dispatcher.track_large_reply(own_id) if is_tracked else contextlib.nullcontext():
                 await network.carry(server, self, num_bytes, kind, connection)
             return reply

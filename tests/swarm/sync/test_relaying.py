@@ -17,7 +17,7 @@ from spikemesh.swarm.codec import PART_BYTES, BlobPart, GetBlob, Message, Refusa
 from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction, estimate_delta_bytes
 from spikemesh.swarm.sync.gossip import GossipConfig
 from spikemesh.swarm.sync.relaying import compute_patience_s
-from spikemesh.swarm.sync.uploads import FIRST_COPIES, FIRST_UPLINK_BYTES_PER_S
+from spikemesh.swarm.sync.uploads import FIRST_COPIES
 from spikemesh.swarm.transport import list_evictable
 from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import GENESIS, make_update, peer_id
@@ -61,31 +61,32 @@ async def test_own_update_is_always_sent_and_comes_before_relaying(cluster: Clus
     assert await is_served(cluster.genesis.founder, delta)
     assert not await is_served(peer_id(2), aggregate)
     assert await is_served(cluster.genesis.founder, delta)
-    await asyncio.sleep(2 * PART_BYTES / FIRST_UPLINK_BYTES_PER_S + 1)
+    await asyncio.sleep(1.0)
     assert await is_served(peer_id(2), aggregate)
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("scaled_limits")
 async def test_guests_with_slow_uplinks_send_less_and_count_in_every_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The sizes and times are those of `10b`, whose whole update would take 25 minutes at 0.5 Mbit/s.
+    """The sizes are those of `10b`, whose whole update would take 25 minutes at 0.5 Mbit/s.
 
     The sealers have too few permits to download from one slow guest after another.
     """
     monkeypatch.setattr("spikemesh.public.aggregator.queue.MAX_ESTABLISHED_DOWNLOADS", 1)
     monkeypatch.setattr("spikemesh.public.aggregator.queue.MAX_NEW_DOWNLOADS", 1)
-    async with PublicSwarm(gossip=GossipConfig(period_s=30.0), num_chunks=50) as swarm:
+    round_s = 1140.0
+    async with PublicSwarm(Setup(round_s=round_s), gossip=GossipConfig(period_s=30.0), num_chunks=50) as swarm:
         await swarm.add_guests(16)
         fast, slow, *slowest = swarm.guests
         swarm.network.transports[slow.node.id].upload_bytes_per_s = 1e6 / 8
         for guest in slowest:
             swarm.network.transports[guest.node.id].upload_bytes_per_s = 0.5e6 / 8
-        await asyncio.sleep(4 * ROUND_S)  # A first update misses its cohort, and three establish a key.
+        await asyncio.sleep(4 * round_s)  # A first update misses its cohort, and three establish a key.
         before = swarm.aggregators[0].ledger.records.counts
-        await asyncio.sleep(3 * ROUND_S)
+        await asyncio.sleep(3 * round_s)
         after = swarm.aggregators[0].ledger.records.counts
         assert {after[guest.node.id] - before[guest.node.id] for guest in swarm.guests} == {3}
-        assert swarm.worst_lag_s < ROUND_S
+        assert swarm.worst_lag_s < round_s
         sizes = [get_guest(guest.node).outbox.newest.body.delta_bytes for guest in (slowest[0], slow, fast)]
         assert sizes[0] < sizes[1] < sizes[2] == Selection().count_bytes(NUM_COORDINATES)
 
@@ -182,23 +183,24 @@ async def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -
 
 @pytest.mark.usefixtures("scaled_limits")
 async def test_aggregator_uploads_a_few_copies_and_fast_links_relay_more() -> None:
-    """An aggregate has about the size of a fragment of `1b`."""
+    """The sizes and times are those of `1b` in rounds of five minutes."""
     links = (Link(25, 5), Link(250, 40))
     setup = Setup(
-        num_parameters=6_000_000,
+        num_parameters=85_000_000,
         num_aggregators=1,
-        round_s=37.5,
+        round_s=300.0,
+        num_fragments=8,
         aggregator_link=HOME_LINK,
         guest_links=links,
         costs=Costs(close_s=3.0, merge_s=0.2),
     )
     async with PublicSwarm(setup, gossip=GossipConfig(period_s=10.0), num_chunks=1) as swarm:
         await swarm.add_guests(16)
-        await asyncio.sleep(8 * setup.round_s)
+        await asyncio.sleep(2 * setup.round_s)
         aggregator, *guests = swarm.network.transports.values()
         copy_bytes = statistics.mean(guest.received_bytes["blob"] for guest in guests)
         assert aggregator.sent_bytes["blob"] < (FIRST_COPIES + 0.5) * copy_bytes
-        assert swarm.num_aggregates >= 6 and swarm.worst_lag_s < setup.round_s
+        assert swarm.num_aggregates >= 6 and swarm.worst_lag_s < setup.round_s / 8
         fast_bytes, slow_bytes = (sum(guest.sent_bytes["blob"] for guest in guests[first::2]) for first in (0, 1))
         assert fast_bytes > 1.2 * slow_bytes
 

@@ -27,11 +27,9 @@ from spikemesh.swarm.sync.uploads import (
     BUSY_SHARE,
     FIRST_COPIES,
     MAX_BUSY_S,
-    MAX_PERMIT_S,
     MAX_RELAYED_COPIES,
     MEMBER_BYTES_PER_S,
     MEMBER_COPIES,
-    SPREAD_BYTES_PER_S,
     Uploads,
     compute_relayed_copies,
 )
@@ -83,7 +81,7 @@ class Server:
 
     def _is_sending(self, key: bytes) -> bool:
         peer = int.from_bytes(key)
-        return peer in self.stalling or now_s() < self._arrivals_s[peer]
+        return peer in self.stalling or now_s() < self._arrivals_s.get(peer, 0.0)
 
     def add_delta(self) -> None:
         self.delta = (int.from_bytes(self.delta) + 1).to_bytes(32)
@@ -166,7 +164,7 @@ async def test_stalling_guest_blocks_a_fast_link_for_seconds_and_a_slow_transfer
 
 @pytest.mark.parametrize("is_member", [False, True])
 async def test_nobody_gets_more_than_the_allowance(is_member: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(uploads, "SPREAD_BYTES_PER_S", 1e9)
+    monkeypatch.setattr(uploads, "MAX_SPREAD_SHARE", 0.0)
     async with start_server(established=range(4), is_member=is_member) as server:
         server.bytes_per_s = 1e9
         await server.serve(range(8), 3600 if is_member else 100)  # They use up what the node starts with.
@@ -180,6 +178,16 @@ async def test_nobody_gets_more_than_the_allowance(is_member: bool, monkeypatch:
     assert num_copies == pytest.approx(num_deltas * (member_copies if is_member else RELAYED_COPIES), abs=1.5)
 
 
+async def test_guest_relays_nothing_while_its_own_update_is_on_its_way() -> None:
+    async with start_server(established=[0]) as server:
+        server.stalling = [9]
+        server.uploads.make_way((9).to_bytes(32))
+        await server.serve([0], 100)
+        assert not server.sent_bytes
+        server.stalling = []
+        assert server.ask(0)
+
+
 async def test_small_ranges_of_a_blob_count_too() -> None:
     async with start_server(established=[0]) as server:
         server.bytes_per_s = float("inf")
@@ -188,10 +196,10 @@ async def test_small_ranges_of_a_blob_count_too() -> None:
 
 async def test_member_seeds_a_few_copies_and_serves_more_if_those_are_withheld() -> None:
     async with start_server(established=range(100), is_member=True) as server:
-        spread_s = DELTA_BYTES / SPREAD_BYTES_PER_S
+        spread_s = AFFORDABLE_ROUND_S / 8
         await server.serve(range(100), spread_s - 1)
         assert server.sent_bytes.total() == FIRST_COPIES * DELTA_BYTES
-        assert await server.time_wait(99, rivals=()) < 2
+        assert await server.time_wait(99, rivals=()) <= 2
 
 
 @pytest.mark.parametrize("is_member", [False, True])
@@ -232,7 +240,7 @@ async def test_link_is_busy_for_minutes_at_most_and_then_for_half_of_the_time() 
         duration_s = 1200
         await server.serve([0], duration_s, MODEL)
         busy_s = server.sent_bytes.total() / server.bytes_per_s
-        assert 0.9 * BUSY_SHARE * duration_s < busy_s < BUSY_SHARE * duration_s + MAX_BUSY_S + MAX_PERMIT_S
+        assert 0.9 * BUSY_SHARE * duration_s < busy_s < BUSY_SHARE * duration_s + MAX_BUSY_S + 10
 
 
 @pytest.mark.parametrize("stretch", [1.0, 1.1, 1.5, 100.0])

@@ -114,11 +114,12 @@ async def test_handshakes_that_never_end_give_way_to_a_new_one(world, monkeypatc
         await asyncio.gather(*dials, return_exceptions=True)
 
 
-async def test_large_reply_to_an_outsider_is_being_sent_until_it_has_arrived(world):
+@pytest.mark.parametrize("is_member", [True, False])
+async def test_large_reply_is_being_sent_until_it_has_arrived(world, is_member):
     async def answer(_peer, _request):
         return LARGE
 
-    node = await world.start_node(answer, limits=Limits(**PATIENT), is_member=lambda peer: False)
+    node = await world.start_node(answer, limits=Limits(**PATIENT), is_member=lambda peer: is_member)
     outsider = await world.connect_outsider(node)
     stream = await open_request(outsider, 1, b"x")
     await stream.send().finish()

@@ -167,10 +167,9 @@ class Service:
                     return _refuse_missing(request.hash)
                 if not self._uploads.admit(peer_id, request, total_bytes):
                     return Refusal(reason="busy", text="this node is uploading to other peers; ask another one")
-            reply = await self._offload(_read_part, blobs, request)
-            if blobs is self._ledger.store.outbox and isinstance(reply, BlobPart):
-                self._uploads.make_way(len(reply.data))
-            return reply
+            if blobs is self._ledger.store.outbox:
+                self._uploads.make_way(peer_id)
+            return await self._offload(_read_part, blobs, request)
 
     async def _list_parts(self, blobs: BlobStorage, digest: bytes) -> Message:
         """Return the hashes of a blob's parts. A large blob is hashed only once, however many peers ask."""

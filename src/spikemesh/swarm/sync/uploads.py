@@ -1,9 +1,12 @@
 """Decide which non-members a node of a public run uploads to, and which it tells that it is busy.
 
 A node uploads to one peer at a time, which holds its *upload permit*. That peer soon passes the blob on, so the number
-of sources doubles again and again, and a fast link gives out more permits than a slow one. Two *allowances* limit the
-bytes and the time that a node spends on this. Hostile peers try to use them up, so each request has a `Priority`, and
-must leave a reserve for the higher ones. `relaying` is the side that downloads. See docs/design/aggregation.md.
+of sources doubles again and again, and a fast link gives out more permits than a slow one. A permit comes with the
+*grant* of one blob, or of a piece of a large one, after which the peer competes with the others again.
+
+Two *allowances* limit the bytes and the time that a node spends on this. Hostile peers try to use them up, so each
+request has a `Priority`, and must leave a reserve for the higher ones. `relaying` is the side that downloads. See
+docs/design/aggregation.md.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import TypeVar
 
-from spikemesh.swarm.codec import GetBlob
+from spikemesh.swarm.codec import PART_BYTES, GetBlob
 from spikemesh.swarm.crdt import Record, Roster
 from spikemesh.swarm.crdt.aggregates import (
     FRACTION_PER_ROUND,
@@ -25,20 +28,21 @@ from spikemesh.swarm.crdt.aggregates import (
     estimate_guest_traffic,
 )
 from spikemesh.swarm.sync.backend import NodeContext
+from spikemesh.swarm.sync.multipart import REQUESTS_PER_PEER
 from spikemesh.swarm.sync.peers import PeerTable
+from spikemesh.swarm.sync.rpc import MIN_BYTES_PER_S
 from spikemesh.swarm.transport import Transport
 from spikemesh.swarm.transport.base import SMALL_MESSAGE_BYTES
 
 Value = TypeVar("Value")
 
-MIN_GRANT_BYTES = 4 << 20
-"""A permit *grants* one blob, up to the size of two aggregates or this, if that is more. Then the peer asks anew."""
+WINDOW_BYTES = REQUESTS_PER_PEER * PART_BYTES
+"""The most that an honest peer asks for at a time."""
 
 TICK_S = 0.25
 LINGER_S = 1.0
 """A peer keeps its permit for this long while it asks for the next part."""
 
-MAX_PERMIT_S = 60.0
 FIRST_UPLINK_BYTES_PER_S = 125_000
 """A permit expires after twice the time that the node's link needs, which it assumes to be this fast at first."""
 
@@ -47,7 +51,7 @@ MAX_BUSY_S = 60.0
 """A node uploads to non-members for at most this share of its time, and can save up this much of it."""
 
 FIRST_GRANTS = 6
-"""A guest starts with an allowance of this many grants."""
+"""A guest starts with an allowance of this many grants of the largest size."""
 
 MAX_RELAYED_COPIES = 3.0
 """A guest uploads at most this many times what it downloads. Fast links can then do most of the relaying."""
@@ -63,10 +67,10 @@ MIN_MODEL_BYTES = 200_000_000
 """A member's allowance holds five models of at least this size."""
 
 FIRST_COPIES = 3
-SPREAD_BYTES_PER_S = 100_000
-"""A member uploads this many copies of a new delta, and gives the guests one second per that many bytes to spread it.
+MAX_SPREAD_SHARE = 1 / 4
+"""A member uploads this many copies of a new delta, and leaves the rest to the guests until the next aggregate is due.
 
-Whoever lacks it after that time gets it from the member, because the first copies may have been withheld.
+That is at most this share of a round. It then serves whoever lacks the delta, as the copies may have been withheld.
 """
 
 SENIOR_QUIET_S = 60.0
@@ -162,7 +166,8 @@ class _Newcomer:
 class _Permit:
     priority: Priority
     taken_s: float
-    active_s: float
+    asked_s: float = 0.0
+    active_s: float = 0.0
     """When the peer last asked, or was last seen to be receiving."""
     sent_bytes: int = 0
     remaining_bytes: dict[bytes, int] = field(default_factory=dict)
@@ -177,15 +182,16 @@ class _Link:
         self._bytes_per_s: float = FIRST_UPLINK_BYTES_PER_S
         self.permits: dict[bytes, _Permit] = {}
         self.time = _Allowance(level=MAX_BUSY_S, maximum=MAX_BUSY_S, reserve=MAX_BUSY_S / 6)
-        self.own_update_end_s = 0.0
+        self.own_requests_s: dict[bytes, float] = {}
+        """When each aggregator last asked for a part of this guest's own update."""
 
-    def make_way(self, num_bytes: int, now_s: float) -> None:
-        self.own_update_end_s = max(self.own_update_end_s, now_s) + num_bytes / self._bytes_per_s
+    def is_sending_own_update(self, now_s: float) -> bool:
+        requests = self.own_requests_s.items()
+        return any(now_s < asked_s + TICK_S or self._transport.is_sending(key) for key, asked_s in requests)
 
     def is_free(self, peer_id: bytes, priority: Priority) -> bool:
         """Return whether a peer may have a permit. It does not wait for a holder with a lower priority."""
-        others = [permit for holder, permit in self.permits.items() if holder != peer_id]
-        return all(permit.priority > priority for permit in others) and self.time.covers(0, priority)
+        return all(permit.priority > priority for holder, permit in self.permits.items() if holder != peer_id)
 
     def release_permits(self, now_s: float) -> None:
         """Release the permits of the peers that have finished or left, and of those that take too long."""
@@ -193,18 +199,23 @@ class _Link:
             if self._transport.is_sending(holder):
                 permit.active_s = now_s
             linger_s = LINGER_S if any(permit.remaining_bytes.values()) else TICK_S / 2
-            max_s = min(LINGER_S + 2 * permit.sent_bytes / self._bytes_per_s, MAX_PERMIT_S)
             if now_s > permit.active_s + linger_s:
                 duration_s = permit.active_s + TICK_S - permit.taken_s
                 self._release(holder, permit.sent_bytes / duration_s)
-            elif now_s > permit.taken_s + max_s:
+            elif now_s > self._compute_expiry_s(permit):
                 self._release(holder, 0.0)
+
+    def _compute_expiry_s(self, permit: _Permit) -> float:
+        """A peer gains no time by asking for single bytes, or for everything at once."""
+        all_parts_s = permit.taken_s + 2 * permit.sent_bytes / self._bytes_per_s
+        last_parts_s = permit.asked_s + 2 * WINDOW_BYTES / self._bytes_per_s
+        return min(all_parts_s, last_parts_s) + LINGER_S
 
     def _release(self, holder: bytes, bytes_per_s: float) -> None:
         """The peer may have been the slow side, so the link's estimate falls only slowly, and not for a stranger."""
         permit = self.permits.pop(holder)
         lowest_share = 0.75 if permit.priority <= Priority.SLOT else 1.0
-        lowest = max(lowest_share * self._bytes_per_s, FIRST_UPLINK_BYTES_PER_S)
+        lowest = max(lowest_share * self._bytes_per_s, MIN_BYTES_PER_S)
         self._bytes_per_s = min(max(bytes_per_s, lowest), 4 * self._bytes_per_s)
 
 
@@ -230,7 +241,7 @@ class Uploads:
         genesis = context.ledger.genesis
         fragment_coordinates = genesis.num_coordinates // genesis.num_fragments
         aggregate_bytes = estimate_delta_bytes(fragment_coordinates, FRACTION_PER_ROUND)
-        self._grant_bytes = int(max(2 * aggregate_bytes, MIN_GRANT_BYTES))  # Fragments differ in size.
+        self._grant_bytes = int(max(2 * aggregate_bytes, WINDOW_BYTES))  # Fragments differ in size.
         self._model_bytes = max(2.5 * genesis.init_bytes, MIN_MODEL_BYTES)  # The chunks are larger than the weights.
 
         first_bytes = FIRST_GRANTS * self._grant_bytes
@@ -258,25 +269,24 @@ class Uploads:
         """Let a member upload the deltas of records that have joined its tail."""
         self._member_bytes.add(MEMBER_COPIES * sum(record.body.delta_bytes for record in records))
 
-    def make_way(self, num_bytes: int) -> None:
-        """Relay nothing while a part of this guest's own update is on its way. That needs no permit or allowance."""
-        self._link.make_way(num_bytes, self._context.clock.monotonic_s())
+    def make_way(self, aggregator: bytes) -> None:
+        """Relay nothing while an aggregator downloads this guest's own update, which needs no permit or allowance."""
+        self._link.own_requests_s[aggregator] = self._context.clock.monotonic_s()
 
     def admit(self, peer_id: bytes, request: GetBlob, total_bytes: int) -> bool:
         """Return whether to send a non-member a part of a blob of `total_bytes` now. If so, it is counted as sent."""
         now_s = self._context.clock.monotonic_s()
         self._credit_time()
         self._credit_downloads(compute_relayed_copies(self._context.ledger.roster))
-        allowance = self._member_bytes if self._context.is_member else self._guest_bytes
         rest_bytes = max(0, total_bytes - request.offset)
         num_bytes = min(request.length, rest_bytes)
 
         if total_bytes <= SMALL_MESSAGE_BYTES:  # It does not occupy the link, and so needs no permit.
-            if not allowance.covers(num_bytes, self._choose_priority(peer_id, request.hash, now_s)):
+            if not self._bytes.covers(num_bytes, self._choose_priority(peer_id, request.hash, now_s)):
                 return False
-            allowance.add(-num_bytes)
+            self._bytes.add(-num_bytes)
             return True
-        if now_s < self._link.own_update_end_s:
+        if self._link.is_sending_own_update(now_s):
             return False
 
         permit = self._link.permits.get(peer_id)
@@ -284,21 +294,29 @@ class Uploads:
             # Only a whole delta can be passed on, so there must be room for the rest of it.
             grant_bytes = max(num_bytes, min(rest_bytes, self._grant_bytes))
             priority = self._choose_priority(peer_id, request.hash, now_s)
-            if not (self._link.is_free(peer_id, priority) and allowance.covers(grant_bytes, priority)):
+            if not self._can_afford(grant_bytes, priority) or not self._link.is_free(peer_id, priority):
                 return False
             if self._has_seeded(request.hash, total_bytes, priority):
                 return False
             permit = self._grant(peer_id, request.hash, grant_bytes, priority)
-        elif not allowance.covers(num_bytes, permit.priority):
+        elif not self._can_afford(num_bytes, permit.priority):
             return False
 
         permit.remaining_bytes[request.hash] -= num_bytes
         if request.hash in self._deltas:
             self._deltas[request.hash].sent_bytes += num_bytes
         permit.sent_bytes += num_bytes
+        permit.asked_s = now_s
         permit.active_s = now_s
-        allowance.add(-num_bytes)
+        self._bytes.add(-num_bytes)
         return True
+
+    @property
+    def _bytes(self) -> _Allowance:
+        return self._member_bytes if self._context.is_member else self._guest_bytes
+
+    def _can_afford(self, num_bytes: int, priority: Priority) -> bool:
+        return self._bytes.covers(num_bytes, priority) and self._link.time.covers(0, priority)
 
     def _credit_time(self) -> None:
         elapsed_s = self._context.clock.monotonic_s() - self._credited_s
@@ -351,7 +369,9 @@ class Uploads:
         delta = self._deltas.get(digest)
         if delta is None or not self._context.is_member:
             return False
-        is_new = self._context.clock.monotonic_s() < delta.first_granted_s + total_bytes / SPREAD_BYTES_PER_S
+        roster = self._context.ledger.roster
+        spread_s = compute_round_s(roster) * min(1 / roster.genesis.num_fragments, MAX_SPREAD_SHARE)
+        is_new = self._context.clock.monotonic_s() < delta.first_granted_s + spread_s
         num_copies = FIRST_COPIES if priority <= Priority.SLOT else 1
         return is_new and delta.sent_bytes >= num_copies * total_bytes
 
@@ -364,7 +384,7 @@ class Uploads:
         elif peer_id in self._newcomers:
             self._newcomers[peer_id].granted_bytes += grant_bytes
 
-        permit = self._link.permits.setdefault(peer_id, _Permit(priority=priority, taken_s=now_s, active_s=now_s))
+        permit = self._link.permits.setdefault(peer_id, _Permit(priority=priority, taken_s=now_s))
         permit.priority = priority
         permit.remaining_bytes[digest] = grant_bytes
         self._has_permits.set()

@@ -178,7 +178,7 @@ class Transport(Protocol):
         """
 
     def is_sending(self, peer_id: bytes) -> bool:
-        """Return whether a reply of more than `SMALL_MESSAGE_BYTES` is still on its way to this non-member."""
+        """Return whether a reply of more than `SMALL_MESSAGE_BYTES` is still on its way to this peer."""
 
     def statistics(self) -> TransportStatistics:
         """Return a snapshot of the counters."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -259,14 +259,22 @@ class Connection:
     async def _serve_member(self, stream: Any, num_bytes: int, dispatcher: Dispatcher) -> bool:
         """Return whether a reply was sent. A large request stays unread until it has a permit, which bounds memory."""
         is_small = num_bytes <= SMALL_MESSAGE_BYTES
-        async with nullcontext() if is_small else dispatcher.receive_permits.hold(self.peer_id):
-            async with asyncio.timeout(self._limits.receive_timeout_s):
-                request = await read_body(stream.recv(), num_bytes)
-            async with dispatcher.handler_permits.hold(self.peer_id):
-                reply = await self._handle(stream, request, dispatcher)
-                if reply is None:
-                    return False
-                await self._send_reply(stream, *reply)
+        with ExitStack() as tracking:
+            async with nullcontext() if is_small else dispatcher.receive_permits.hold(self.peer_id):
+                async with asyncio.timeout(self._limits.receive_timeout_s):
+                    request = await read_body(stream.recv(), num_bytes)
+                async with dispatcher.handler_permits.hold(self.peer_id):
+                    reply = await self._handle(stream, request, dispatcher)
+                    if reply is None:
+                        return False
+                    kind, body = reply
+                    reply_bytes = len(body)
+                    if reply_bytes > SMALL_MESSAGE_BYTES:
+                        tracking.enter_context(dispatcher.track_large_reply(self.peer_id))
+                    await self._send_reply(stream, kind, body)
+            del request, reply, body  # Without the permits, nothing bounds their memory.
+            if reply_bytes > SMALL_MESSAGE_BYTES:
+                await self._wait_until_read(stream, reply_bytes)
         return True
 
     async def _serve_non_member(
@@ -291,11 +299,14 @@ class Connection:
             return True
         with dispatcher.track_large_reply(self.peer_id):
             await self._send_reply(stream, kind, body)
-            # iroh has only buffered the reply so far. It occupies the link until the peer has acknowledged all of it.
             charge(-len(body))
-            async with asyncio.timeout(self._limits.compute_reply_timeout_s(len(body))):
-                await stream.send().stopped()
+            await self._wait_until_read(stream, len(body))
         return True
+
+    async def _wait_until_read(self, stream: Any, num_bytes: int) -> None:
+        """iroh has only buffered a reply so far. It occupies the link until the peer has acknowledged all of it."""
+        async with asyncio.timeout(self._limits.compute_reply_timeout_s(num_bytes)):
+            await stream.send().stopped()
 
     async def _handle(self, stream: Any, request: bytes, dispatcher: Dispatcher) -> tuple[FrameKind, bytes] | None:
         """Run the handler and return its reply. If the peer aborts first, cancel the handler and return None."""
