@@ -159,7 +159,7 @@ class _Delta:
 class _Newcomer:
     asked_s: float
     """When it last asked for a part of the model."""
-    granted_bytes: int = 0
+    sent_bytes: int = 0
 
 
 @dataclass(kw_only=True)
@@ -305,6 +305,8 @@ class Uploads:
         permit.remaining_bytes[request.hash] -= num_bytes
         if request.hash in self._deltas:
             self._deltas[request.hash].sent_bytes += num_bytes
+        elif peer_id in self._newcomers:  # It must not stay the senior for long by asking for single bytes.
+            self._newcomers[peer_id].sent_bytes += max(num_bytes, WINDOW_BYTES // 16)
         permit.sent_bytes += num_bytes
         permit.asked_s = now_s
         permit.active_s = now_s
@@ -352,12 +354,12 @@ class Uploads:
         newcomer = self._newcomers.get(peer_id, _Newcomer(asked_s=now_s))
         newcomer.asked_s = now_s
         _remember(self._newcomers, peer_id, newcomer)
-        if newcomer.granted_bytes > self._model_bytes:
+        if newcomer.sent_bytes > self._model_bytes:
             return Priority.LAST
 
         def is_waiting(key: bytes) -> bool:
             other = self._newcomers.get(key)
-            if other is None or other.granted_bytes > self._model_bytes:
+            if other is None or other.sent_bytes > self._model_bytes:
                 return False
             return now_s < other.asked_s + SENIOR_QUIET_S
 
@@ -381,8 +383,6 @@ class Uploads:
         if not self._is_model(digest):
             self._usage[self._is_established(peer_id)].count_grant(peer_id)
             _remember(self._deltas, digest, self._deltas.get(digest, _Delta(first_granted_s=now_s)))
-        elif peer_id in self._newcomers:
-            self._newcomers[peer_id].granted_bytes += grant_bytes
 
         permit = self._link.permits.setdefault(peer_id, _Permit(priority=priority, taken_s=now_s))
         permit.priority = priority
