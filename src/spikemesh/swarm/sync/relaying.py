@@ -27,12 +27,15 @@ MAX_HOLDERS = 16
 HOLDER_PROBABILITY = 1 / 3
 """The chance that a search asks a busy peer again, instead of a random one that may have got the blob meanwhile."""
 
+SUPPLIER_PROBABILITY = 1 / 2
+"""The chance that it returns to the peer that has delivered the last part, which keeps a newcomer's turn there."""
+
 PAUSE_BYTES_PER_S = 5_000_000
 WAITED_SHARE = 1 / 16
 MIN_PAUSE_S = 0.02
 MAX_PAUSE_S = 4.0
-"""A search pauses between two requests for as long as a fast link takes to upload the blob, so a free link is soon
-found. A long search pauses for that share of its age instead. The pause stays within these bounds."""
+"""A search pauses between two requests for as long as a fast link takes to upload a few parts, so a free link is
+soon found. A long search pauses for that share of its age instead. The pause stays within these bounds."""
 
 PATIENCE_BYTES_PER_S = 300_000
 MAX_PATIENCE_S = 300.0
@@ -80,8 +83,9 @@ class SourceSearch:
         self._rng = rng
         self._candidates: list[PeerAddress] = []
         self._holders: dict[bytes, PeerAddress] = {}
+        self._supplier: PeerAddress | None = None  # The peer that has delivered the last part.
         self._failed = set[bytes]()
-        self._pause_s = max(num_bytes / PAUSE_BYTES_PER_S, MIN_PAUSE_S)
+        self._pause_s = max(min(num_bytes, REQUESTS_PER_PEER * PART_BYTES) / PAUSE_BYTES_PER_S, MIN_PAUSE_S)
         self._last_progress_s = _now_s()
 
     @property
@@ -93,7 +97,8 @@ class SourceSearch:
         if len(self._holders) > MAX_HOLDERS:  # Forget the oldest, but keep the trusted ones, whose claims are true.
             del self._holders[min(self._holders, key=self._is_trusted)]
 
-    def note_progress(self) -> None:
+    def note_progress(self, peer: PeerAddress) -> None:
+        self._supplier = peer
         self._last_progress_s = _now_s()
 
     def sort_sources(self, peers: Sequence[PeerAddress]) -> list[PeerAddress]:
@@ -123,17 +128,19 @@ class SourceSearch:
             if waited_s > MIN_SEARCH_S + 2 * self._patience_s:
                 break
             await asyncio.sleep(min(max(self._pause_s, WAITED_SHARE * waited_s), MAX_PAUSE_S))
-            if not self._candidates:
-                self._candidates = self._list_candidates()
-            if self._holders and (not self._candidates or self._rng.random() < HOLDER_PROBABILITY):
-                peer = self._rng.choice(list(self._holders.values()))
-            elif self._candidates:
-                peer = self._candidates.pop(0)
-            else:
-                break
-            if peer.id not in self._failed and not self._is_avoided(peer):
+            peer = self._choose_peer()
+            if peer is not None and peer.id not in self._failed and not self._is_avoided(peer):
                 return peer
         return None
+
+    def _choose_peer(self) -> PeerAddress | None:
+        if self._supplier is not None and self._rng.random() < SUPPLIER_PROBABILITY:
+            return self._supplier
+        if not self._candidates:
+            self._candidates = self._list_candidates()
+        if self._holders and (not self._candidates or self._rng.random() < HOLDER_PROBABILITY):
+            return self._rng.choice(list(self._holders.values()))
+        return self._candidates.pop(0) if self._candidates else None
 
 
 class RelayedDownload(MultipartDownload):
@@ -236,7 +243,7 @@ class RelayedDownload(MultipartDownload):
         finally:
             asked.discard(peer.id)
         self._search.note_holder(peer)
-        self._search.note_progress()
+        self._search.note_progress(peer)
         if not self._is_late(peer.id):
             self._slow_peers.discard(peer.id)
         if self._asked.pop(index, None) is not None:

@@ -73,7 +73,7 @@ MAX_SPREAD_SHARE = 1 / 4
 That is at most this share of a round. It then serves whoever lacks the delta, as the copies may have been withheld.
 """
 
-SENIOR_QUIET_S = 60.0
+NEWCOMER_QUIET_S = 60.0
 """A newcomer that has not asked for this long is passed over."""
 
 MAX_REMEMBERED = 1024
@@ -105,7 +105,10 @@ class Priority(IntEnum):
     SENIOR = 2
     """Of the newcomers that ask this node for the model, the one with the oldest slot does."""
     NEW = 3
-    """Another newcomer with a slot asks for the model, or any other key for a delta."""
+    """Any other key asks for a delta, or another newcomer with a slot for the model.
+
+    At a node without slots, the newcomer that has got the most of the model so far asks for more.
+    """
     LAST = 4
     """Any other key asks for the model, or a key has taken far more than its share of the deltas."""
 
@@ -305,7 +308,7 @@ class Uploads:
         permit.remaining_bytes[request.hash] -= num_bytes
         if request.hash in self._deltas:
             self._deltas[request.hash].sent_bytes += num_bytes
-        elif peer_id in self._newcomers:  # It must not stay the senior for long by asking for single bytes.
+        elif peer_id in self._newcomers:  # It must not stay first for long by asking for single bytes.
             self._newcomers[peer_id].sent_bytes += max(num_bytes, WINDOW_BYTES // 16)
         permit.sent_bytes += num_bytes
         permit.asked_s = now_s
@@ -339,31 +342,33 @@ class Uploads:
         return all(blob.hash != digest for blob in ledger.manifest.body.pages_and_buffers)
 
     def _choose_priority(self, peer_id: bytes, digest: bytes, now_s: float) -> Priority:
-        has_slot = peer_id in self.favored_keys
         if self._is_model(digest):
-            return self._choose_newcomer_priority(peer_id, now_s) if has_slot else Priority.LAST
+            return self._choose_newcomer_priority(peer_id, now_s)
         is_established = self._is_established(peer_id)
         if self._usage[is_established].is_greedy(peer_id):
             return Priority.LAST
         if is_established:
             return Priority.ESTABLISHED
-        return Priority.SLOT if has_slot else Priority.NEW
+        return Priority.SLOT if peer_id in self.favored_keys else Priority.NEW
 
     def _choose_newcomer_priority(self, peer_id: bytes, now_s: float) -> Priority:
         """If all newcomers took turns, none would have the whole model, and could pass it on, until all have it."""
+        if self.favored_keys and peer_id not in self.favored_keys:
+            return Priority.LAST
         newcomer = self._newcomers.get(peer_id, _Newcomer(asked_s=now_s))
         newcomer.asked_s = now_s
         _remember(self._newcomers, peer_id, newcomer)
         if newcomer.sent_bytes > self._model_bytes:
             return Priority.LAST
 
-        def is_waiting(key: bytes) -> bool:
-            other = self._newcomers.get(key)
-            if other is None or other.sent_bytes > self._model_bytes:
-                return False
-            return now_s < other.asked_s + SENIOR_QUIET_S
-
-        senior = next(filter(is_waiting, self.favored_keys))
+        waiting = {
+            key: other.sent_bytes
+            for key, other in self._newcomers.items()
+            if other.sent_bytes <= self._model_bytes and now_s < other.asked_s + NEWCOMER_QUIET_S
+        }
+        if not self.favored_keys:
+            return Priority.NEW if newcomer.sent_bytes == max(waiting.values()) else Priority.LAST
+        senior = next(key for key in self.favored_keys if key in waiting)
         return Priority.SENIOR if peer_id == senior else Priority.NEW
 
     def _has_seeded(self, digest: bytes, total_bytes: int, priority: Priority) -> bool:
