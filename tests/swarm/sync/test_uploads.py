@@ -89,11 +89,11 @@ class Server:
         record: Any = SimpleNamespace(body=SimpleNamespace(delta_bytes=DELTA_BYTES))
         self.uploads.count_records([record])
 
-    def ask(self, peer: int, digest: bytes | None = None, length: int = DELTA_BYTES) -> bool:
-        """Ask for the start of a blob, by default the newest delta. A peer does not ask while it is receiving."""
+    def ask(self, peer: int, digest: bytes | None = None, length: int = DELTA_BYTES, offset: int = 0) -> bool:
+        """Ask for a part of a blob, by default the newest delta. A peer does not ask while it is receiving."""
         if now_s() < self._arrivals_s.get(peer, 0.0):
             return False
-        request = GetBlob(hash=digest or self.delta, offset=0, length=length)
+        request = GetBlob(hash=digest or self.delta, offset=offset, length=length)
         if not self.uploads.admit(peer.to_bytes(32), request, MODEL_BYTES if digest == MODEL else DELTA_BYTES):
             return False
         self.sent_bytes[peer] += length
@@ -232,6 +232,33 @@ async def test_newcomers_with_a_slot_get_the_model_one_after_the_other_and_befor
                     await server.serve([*strangers, *reversed(newcomers)], 1, MODEL)
             assert all(server.sent_bytes[junior] < MODEL_BYTES / 4 for junior in newcomers if junior > newcomer)
         assert sum(server.sent_bytes[stranger] for stranger in strangers) < taken_bytes + MODEL_BYTES / 4
+
+
+async def test_guest_passes_the_model_on_to_one_newcomer_at_a_time() -> None:
+    async with start_server() as server:
+        for _ in range(MODEL_BYTES // DELTA_BYTES):
+            server.add_delta()
+        for first in range(200):
+            await server.serve([(first + peer) % 10 for peer in range(10)], 1, MODEL)
+        assert max(server.sent_bytes.values()) > 0.75 * server.sent_bytes.total() > MODEL_BYTES / 2
+
+
+async def test_node_that_is_short_of_time_sends_whole_deltas() -> None:
+    """Ten guests lack two deltas each, and ask for one part at a time. Pieces could not be passed on."""
+    num_parts = DELTA_BYTES // PART_BYTES
+    async with start_server(established=range(10), is_member=True) as server:
+        server.uploads._link.time.level = 0.0
+        server.bytes_per_s = UPLINK_BYTES_PER_S / 4
+        served = []
+        for _ in range(600):
+            for peer, number in itertools.product(range(10), (1, 2)):
+                digest = (10 * peer + number).to_bytes(32)
+                num_served = served.count(digest)
+                if num_served < num_parts and server.ask(peer, digest, PART_BYTES, offset=num_served * PART_BYTES):
+                    served.append(digest)
+            await asyncio.sleep(0.25)
+    runs = [len(list(group)) for _, group in itertools.groupby(served)]
+    assert len(runs) > 5 and statistics.median(runs) == num_parts
 
 
 async def test_link_is_busy_for_minutes_at_most_and_then_for_half_of_the_time() -> None:

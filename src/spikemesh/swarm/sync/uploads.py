@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import TypeVar
 
@@ -173,8 +173,9 @@ class _Permit:
     active_s: float = 0.0
     """When the peer last asked, or was last seen to be receiving."""
     sent_bytes: int = 0
-    remaining_bytes: dict[bytes, int] = field(default_factory=dict)
-    """What the peer has been granted and has not asked for yet, by the blob's hash."""
+    digest: bytes = b""
+    remaining_bytes: int = 0
+    """How much of the blob with this hash the peer has been granted, and has not asked for yet."""
 
 
 class _Link:
@@ -192,6 +193,11 @@ class _Link:
         requests = self.own_requests_s.items()
         return any(now_s < asked_s + TICK_S or self._transport.is_sending(key) for key, asked_s in requests)
 
+    def has_time(self, num_bytes: int, priority: Priority) -> bool:
+        """Return whether there is time for `num_bytes`, or at least as much as the lowest priority can ever have."""
+        max_s = self.time.maximum - Priority.LAST * self.time.reserve
+        return self.time.covers(min(num_bytes / self._bytes_per_s, max_s), priority)
+
     def is_free(self, peer_id: bytes, priority: Priority) -> bool:
         """Return whether a peer may have a permit. It does not wait for a holder with a lower priority."""
         return all(permit.priority > priority for holder, permit in self.permits.items() if holder != peer_id)
@@ -201,7 +207,7 @@ class _Link:
         for holder, permit in list(self.permits.items()):
             if self._transport.is_sending(holder):
                 permit.active_s = now_s
-            linger_s = LINGER_S if any(permit.remaining_bytes.values()) else TICK_S / 2
+            linger_s = LINGER_S if permit.remaining_bytes else TICK_S / 2
             if now_s > permit.active_s + linger_s:
                 duration_s = permit.active_s + TICK_S - permit.taken_s
                 self._release(holder, permit.sent_bytes / duration_s)
@@ -292,20 +298,23 @@ class Uploads:
         if self._link.is_sending_own_update(now_s):
             return False
 
+        # Only a whole delta can be passed on. If many peers each got pieces of many deltas, nothing would spread.
         permit = self._link.permits.get(peer_id)
-        if permit is None or permit.remaining_bytes.get(request.hash, 0) < num_bytes:
-            # Only a whole delta can be passed on, so there must be room for the rest of it.
+        if permit is not None and permit.remaining_bytes and permit.digest != request.hash:
+            return False
+        if permit is None or permit.remaining_bytes < max(num_bytes, 1):
             grant_bytes = max(num_bytes, min(rest_bytes, self._grant_bytes))
             priority = self._choose_priority(peer_id, request.hash, now_s)
-            if not self._can_afford(grant_bytes, priority) or not self._link.is_free(peer_id, priority):
+            has_room = self._bytes.covers(grant_bytes, priority) and self._link.has_time(grant_bytes, priority)
+            if not has_room or not self._link.is_free(peer_id, priority):
                 return False
             if self._has_seeded(request.hash, total_bytes, priority):
                 return False
             permit = self._grant(peer_id, request.hash, grant_bytes, priority)
-        elif not self._can_afford(num_bytes, permit.priority):
+        elif not (self._bytes.covers(num_bytes, permit.priority) and self._link.time.covers(0, permit.priority)):
             return False
 
-        permit.remaining_bytes[request.hash] -= num_bytes
+        permit.remaining_bytes -= num_bytes
         if request.hash in self._deltas:
             self._deltas[request.hash].sent_bytes += num_bytes
         elif peer_id in self._newcomers:  # It must not stay first for long by asking for single bytes.
@@ -319,9 +328,6 @@ class Uploads:
     @property
     def _bytes(self) -> _Allowance:
         return self._member_bytes if self._context.is_member else self._guest_bytes
-
-    def _can_afford(self, num_bytes: int, priority: Priority) -> bool:
-        return self._bytes.covers(num_bytes, priority) and self._link.time.covers(0, priority)
 
     def _credit_time(self) -> None:
         elapsed_s = self._context.clock.monotonic_s() - self._credited_s
@@ -391,7 +397,8 @@ class Uploads:
 
         permit = self._link.permits.setdefault(peer_id, _Permit(priority=priority, taken_s=now_s))
         permit.priority = priority
-        permit.remaining_bytes[digest] = grant_bytes
+        permit.digest = digest
+        permit.remaining_bytes = grant_bytes
         self._has_permits.set()
         return permit
 
