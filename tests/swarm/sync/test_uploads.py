@@ -140,6 +140,16 @@ async def test_one_peer_is_served_at_a_time_until_its_reply_has_arrived() -> Non
         assert transfer_s < await server.time_wait(100, rivals=()) < transfer_s + 1
 
 
+async def test_peer_gets_one_delta_after_the_other() -> None:
+    async with start_server() as server:
+        server.bytes_per_s = float("inf")
+        other_delta = (99).to_bytes(32)
+        assert server.ask(0, length=PART_BYTES)
+        assert not server.ask(0, other_delta, PART_BYTES)
+        assert server.ask(0, offset=PART_BYTES, length=DELTA_BYTES - PART_BYTES)
+        assert server.ask(0, other_delta)
+
+
 async def test_established_guest_does_not_wait_for_strangers_but_they_wait_for_it() -> None:
     async with start_server(established=[100, 101]) as server:
         assert server.ask(0) and server.ask(100)

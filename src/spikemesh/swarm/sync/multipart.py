@@ -187,7 +187,8 @@ class MultipartDownload:
                     continue
 
                 # No group can be used yet, so wait for more part lists.
-                for task in await wait_for_batch(pending):
+                done = await wait_for_batch(pending)
+                for task in [task for task in pending if task in done]:  # A set's order would differ between runs.
                     peer = pending.pop(task)
                     hashes = task.result()
                     if hashes is not None:
