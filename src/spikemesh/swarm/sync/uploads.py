@@ -256,8 +256,8 @@ class Uploads:
         first_bytes = FIRST_GRANTS * self._grant_bytes
         max_bytes = first_bytes + INITIAL_WEIGHTS_COPIES * genesis.init_bytes
         self._guest_bytes = _Allowance(level=first_bytes, maximum=max_bytes, reserve=self._grant_bytes)
-        max_bytes = len(Priority) * self._model_bytes
-        self._member_bytes = _Allowance(level=max_bytes, maximum=max_bytes, reserve=self._model_bytes)
+        full_bytes = len(Priority) * self._model_bytes
+        self._member_bytes = _Allowance(level=full_bytes, maximum=full_bytes, reserve=self._model_bytes)
         self._credited_bytes = 0
         self._credited_s = context.clock.monotonic_s()
 
