@@ -173,7 +173,7 @@ LAYERS: Mapping[str, Layer] = {
     "public.guest": _layer(
         "a guest knows its aggregator only by its receipts",
         f"{UTILS} {SWARM} {LEARNER} diloco.outer diloco.policy {PUBLIC_SHARED}",
-        "msgspec blake3",
+        "numpy msgspec blake3",
     ),
     "public.aggregator": _layer(
         "an aggregator knows its guests only by their submissions, and does not train",

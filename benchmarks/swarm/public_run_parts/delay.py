@@ -3,37 +3,47 @@
 The links are those of `one_pc`, but the aggregator does not train. The nodes compute for as long as this machine takes
 (`costs`), and the aggregator's passes take as long as `plan` estimates for a GPU. Nodes compare their records five
 times less often than by default, which keeps the simulation short and can only add to the delay.
+
+The swarm is measured once all its guests are established. A real aggregator establishes 60 keys an hour, which takes
+two and a half hours for 200 guests. To spare the simulation that, the limits on new keys are lifted.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import statistics
 import tempfile
-from dataclasses import asdict, replace
+from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
+from unittest import mock
 
 from benchmarks.common.report import Report
 from benchmarks.swarm.public_run_parts.costs import LARGE_COHORT, measure_host_costs
-from benchmarks.swarm.public_run_parts.one_pc import GB_PER_DAY, ONE_PC, ROUND_S, count_used, read_traffic
-from spikemesh.lm.plan.aggregator import estimate_device_s
+from benchmarks.swarm.public_run_parts.one_pc import GB_PER_DAY, ONE_PC, ROUND_S, read_traffic
+from spikemesh.lm.plan.aggregator import RELAYED_SHARE, estimate_gradient_s, estimate_loss_test_s
 from spikemesh.lm.plan.rules_of_thumb import GPU_FLOP_PER_S, guess_tokens_per_s
 from spikemesh.lm.presets import Preset, load_preset
+from spikemesh.public.aggregator import queue, slots
+from spikemesh.public.screening import reputations
+from spikemesh.public.signs import Selection
 from spikemesh.run.costs.usage import DAY_S
 from spikemesh.swarm.crdt.aggregates import DEFAULT_FRAGMENTS, compute_default_round_s
+from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
 from spikemesh.swarm.sync.gossip import GossipConfig
 from testbed.simulator import run_in_virtual_time
-from testbed.simulator.guests import get_aggregator
+from testbed.simulator.guests import get_aggregator, get_guest
 from testbed.simulator.public_swarm import Costs, PublicSwarm, Setup, scale_limits
 
 GOSSIP_SLOWDOWN = 5
 GOSSIP = GossipConfig(period_s=GOSSIP_SLOWDOWN * GossipConfig().period_s)
 
-WARM_UP_ROUNDS = 18
-"""A new guest has an allowance for relaying that it has not earned. While that lasts, the aggregator uploads less."""
+WARM_UP_ROUNDS = 6
+"""A key is established after three rounds, and all nodes have learned of that a round later."""
 
-MEASURED_ROUNDS = 6
+MEASURED_ROUNDS = 4
 
 MIN_USED_SHARE = 0.95
 MAX_UPLOAD_GB_PER_DAY = 50.0
@@ -64,15 +74,29 @@ class Measurement(NamedTuple):
     Attributes:
         num_guests: The guests that have a slot.
         delay: The mean over their updates, in rounds.
-        used_share: The updates in aggregates, as a share of one per guest and round.
+        used_share: The fragments in aggregates, as a share of all fragments of each guest in each round.
+        signs_share: The share of the guests whose link allows them to send all signs.
         download_gb_per_day, upload_gb_per_day: The aggregator's traffic, with headers and with the default gossip.
+        relay_gb_per_day: What a relay would receive, and send again, if it connected `RELAYED_SHARE` of all pairs.
     """
 
     num_guests: int
     delay: float
     used_share: float
+    signs_share: float
     download_gb_per_day: float
     upload_gb_per_day: float
+    relay_gb_per_day: float
+
+
+@contextlib.contextmanager
+def lift_limits_on_new_keys() -> Iterator[None]:
+    with (
+        mock.patch.object(slots, "MAX_NEW_KEYS", MAX_AGGREGATE_ENTRIES),
+        mock.patch.object(reputations, "MAX_PROMOTION_BURST", MAX_AGGREGATE_ENTRIES),
+        mock.patch.object(queue, "MAX_NEW_DOWNLOADS", queue.MAX_ESTABLISHED_DOWNLOADS),
+    ):
+        yield
 
 
 async def simulate(setup: Setup, num_guests: int, num_rounds: int = MEASURED_ROUNDS) -> Measurement:
@@ -84,43 +108,51 @@ async def simulate(setup: Setup, num_guests: int, num_rounds: int = MEASURED_ROU
 
         duration_s = num_rounds * setup.round_s
         delays_s = swarm.spawn(swarm.measure_delays_s(duration_s))
-        num_used_before = count_used(swarm)
+        aggregator = get_aggregator(swarm.aggregators[0])
         (before,) = read_traffic(swarm, swarm.aggregators, GOSSIP_SLOWDOWN)
-        await asyncio.sleep(duration_s)
-        num_used = count_used(swarm) - num_used_before
+        swarm.network.pair_bytes.clear()
+        with mock.patch.object(aggregator.queue, "judge", wraps=aggregator.queue.judge) as judge:
+            await asyncio.sleep(duration_s)
+        num_used = sum(call.args[1] is None for call in judge.call_args_list)
         (after,) = read_traffic(swarm, swarm.aggregators, GOSSIP_SLOWDOWN)
+        relayed_bytes = RELAYED_SHARE * sum(swarm.network.pair_bytes.values())
 
+        all_signs_bytes = Selection().count_bytes(len(swarm.theta0))
         to_daily_gb = DAY_S / duration_s / 1e9
         return Measurement(
-            num_guests=num_guests,
+            num_guests=len(aggregator.queue.slots.holders),
             delay=statistics.mean(await delays_s) / setup.round_s,
-            used_share=num_used / (num_guests * num_rounds),
+            used_share=num_used / (num_guests * num_rounds * setup.num_fragments),
+            signs_share=statistics.mean(get_guest(guest.node).max_bytes >= all_signs_bytes for guest in swarm.guests),
             download_gb_per_day=(after.download - before.download) * to_daily_gb,
             upload_gb_per_day=(after.upload - before.upload) * to_daily_gb,
+            relay_gb_per_day=relayed_bytes * to_daily_gb,
         )
 
 
-def estimate_passes_s(preset: Preset) -> float:
-    """Estimate how long a GPU computes for one cohort."""
-    return estimate_device_s(preset, guess_tokens_per_s(preset.family.num_parameters, GPU_FLOP_PER_S))
+def estimate_passes(preset: Preset) -> tuple[float, float]:
+    """Estimate how long a GPU computes for a round's gradient, and for the loss test of one cohort."""
+    tokens_per_s = guess_tokens_per_s(preset.family.num_parameters, GPU_FLOP_PER_S)
+    return estimate_gradient_s(preset, tokens_per_s), estimate_loss_test_s(preset, tokens_per_s)
 
 
 def make_setup(row: Row, costs_per_parameter: Costs) -> Setup:
     preset = load_preset(row.preset)
     num_parameters = preset.family.num_parameters
     host_costs = costs_per_parameter.scale(num_parameters)
+    gradient_s, loss_test_s = estimate_passes(preset)
     return replace(
         ONE_PC,
         num_parameters=num_parameters,
         round_s=row.round_s or compute_default_round_s(num_parameters, num_aggregators=1),
         num_fragments=DEFAULT_FRAGMENTS,
-        costs=replace(host_costs, close_s=host_costs.close_s + estimate_passes_s(preset)),
+        costs=replace(host_costs, close_s=host_costs.close_s + loss_test_s, gradient_s=gradient_s),
     )
 
 
 def report_row(report: Report, row: Row, setup: Setup) -> None:
     report.begin(row.name)
-    with scale_limits():
+    with scale_limits(), lift_limits_on_new_keys():
         result = run_in_virtual_time(simulate(setup, row.num_guests))
 
     name = row.name
@@ -128,14 +160,18 @@ def report_row(report: Report, row: Row, setup: Setup) -> None:
     max_minutes = MAX_DEFAULT_ROUND_MINUTES if is_default else None
     note = "the default" if is_default else "set by the organizer"
     report.at_most(f"{name}.round", setup.round_s / 60, "min", target=max_minutes, note=note)
+    report.record(f"{name}.fragments", setup.num_fragments, "fragments", note="the default")
     report.at_least(f"{name}.guests", result.num_guests, "guests", target=row.num_guests, note="have a slot")
-    note = "from the end of a guest's round until it trains on the result"
+    note = "from when a guest sends a fragment until it trains on the result"
     report.at_most(f"{name}.delay", result.delay, "rounds", target=row.max_delay, note=note)
-    note = "of one update per slot and round"
+    note = "of all fragments of each guest in each round"
     report.at_least(f"{name}.used", result.used_share, "share", target=MIN_USED_SHARE, note=note)
+    report.record(f"{name}.signs", result.signs_share, "share", note="of the guests send all signs")
     max_upload = None if is_default else MAX_UPLOAD_GB_PER_DAY
     report.at_most(f"{name}.upload", result.upload_gb_per_day, GB_PER_DAY, target=max_upload, note="of the aggregator")
     report.record(f"{name}.download", result.download_gb_per_day, GB_PER_DAY, note="of the aggregator")
+    note = "in and again out, for a tenth of the pairs of nodes"
+    report.record(f"{name}.relay", result.relay_gb_per_day, GB_PER_DAY, note=note)
 
 
 def measure_delay(report: Report) -> None:
@@ -143,9 +179,12 @@ def measure_delay(report: Report) -> None:
     report.begin("the costs of computing")
     with tempfile.TemporaryDirectory() as folder:
         costs, temporary_bytes = measure_host_costs(preset, DEFAULT_FRAGMENTS, Path(folder))
-    for name, seconds in asdict(costs).items():
-        report.record(f"costs.{name}", seconds, "s", note="of `1b` on this machine; `10b` is scaled by its size")
-    report.record("costs.passes_s", estimate_passes_s(preset), "s", note="of `1b`, estimated for a GPU")
+    note = "per fragment of `1b` on this machine; `10b` is scaled by its size"
+    for name in ("close_s", "close_s_per_update", "merge_s", "publish_s", "rebase_s"):
+        report.record(f"costs.{name}", getattr(costs, name), "s", note=note)
+    gradient_s, loss_test_s = estimate_passes(preset)
+    report.record("costs.gradient_s", gradient_s, "s", note="per round of `1b`, estimated for a GPU")
+    report.record("costs.loss_test_s", loss_test_s, "s", note="per fragment of `1b`, estimated for a GPU")
     note = f"per round, at an aggregator of `1b` with {LARGE_COHORT} guests whose fragments arrive in time"
     report.at_most("temporary_files", temporary_bytes / 1e9, "GB", target=MAX_TEMPORARY_GB, note=note)
 

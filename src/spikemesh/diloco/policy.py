@@ -44,7 +44,7 @@ class Wait(NamedTuple):
 class RoundPolicy(Protocol):
     """Decides about a worker's rounds. The methods with a body are optional.
 
-    A policy publishes one update per round, either as a whole or in *fragments* that are due one after the other.
+    A policy publishes one update per round, either as a whole or in fragments that are due one after the other.
 
     `publish` and `set_training` are called in the node's event loop, `compress` in a job, and the methods that begin
     with `note` in the loop's thread. Any of these threads may ask the questions, which must change nothing.
