@@ -66,6 +66,9 @@ ROUND_S = compute_default_round_s(NUM_PARAMETERS, NUM_AGGREGATORS)
 
 LAG_POLL_S = 5.0
 
+SIGNAL = 0.25
+"""This gives two guests' updates a cosine of 0.04, as real ones have. With more, a crowd would count as lookalikes."""
+
 SCALED_CONSTANTS = (
     *("MIN_BYTES_PER_S", "MIN_DISK_BYTES_PER_S", "MIN_MERGED_PER_S", "TURN_COORDINATES_PER_S", "SMALL_MESSAGE_BYTES"),
     *("MAX_OVERDUE_BYTES", "MAX_DOWNLOADED_BYTES", "PATIENCE_BYTES_PER_S", "FIRST_BYTES_PER_S", "FLOOR_BYTES_PER_S"),
@@ -392,12 +395,12 @@ class PublicSwarm:
     async def add_guests(self, count: int) -> None:
         """Start guests that have the initial weights. One after another, each would wait for the aggregates so far."""
         for node in await asyncio.gather(*(self.start_node() for _ in range(count))):
-            self.guests.append(SimulatedGuest(node, self.model))
+            self.guests.append(SimulatedGuest(node, self.model, signal=SIGNAL))
             self.spawn(self.guests[-1].train())
 
     async def follow_link(self) -> None:
         """Be a guest that starts with nothing, waits for a slot, and then trains."""
-        guest = SimulatedGuest(await self.start_node(has_weights=False, needs_slot=True), self.model)
+        guest = SimulatedGuest(await self.start_node(has_weights=False, needs_slot=True), self.model, signal=SIGNAL)
         self.guests.append(guest)
         await guest.train()
 

@@ -1,8 +1,9 @@
 """Simulate how late the guests' work comes back to them, with one aggregator on a home line.
 
 The links are those of `one_pc`, but the aggregator does not train. The nodes compute for as long as this machine takes
-(`costs`), and the aggregator's passes take as long as `plan` estimates for a GPU. Nodes compare their records five
-times less often than by default, which keeps the simulation short and can only add to the delay.
+(`costs`), and the aggregator's passes take as long as `plan` estimates for a GPU. Nodes compare their records 30
+times per round, which is at least five times less often than by default. That keeps the simulation short and can only
+add to the delay.
 
 The swarm is measured once all its guests are established. A real aggregator establishes 60 keys an hour, which takes
 two and a half hours for 200 guests. To spare the simulation that, the limits on new keys are lifted.
@@ -37,8 +38,8 @@ from testbed.simulator import run_in_virtual_time
 from testbed.simulator.guests import get_aggregator, get_guest
 from testbed.simulator.public_swarm import Costs, PublicSwarm, Setup, scale_limits
 
-GOSSIP_SLOWDOWN = 5
-GOSSIP = GossipConfig(period_s=GOSSIP_SLOWDOWN * GossipConfig().period_s)
+GOSSIP_PERIOD_SHARE = 1 / 30
+"""The nodes compare their records after this share of a round."""
 
 WARM_UP_ROUNDS = 6
 """A key is established after three rounds, and all nodes have learned of that a round later."""
@@ -101,7 +102,9 @@ def lift_limits_on_new_keys() -> Iterator[None]:
 
 async def simulate(setup: Setup, num_guests: int, num_rounds: int = MEASURED_ROUNDS) -> Measurement:
     """Measure a swarm with one aggregator. Guests for which it has no slot are left out, since they only wait."""
-    async with PublicSwarm(setup, gossip=GOSSIP) as swarm:
+    gossip = GossipConfig(period_s=GOSSIP_PERIOD_SHARE * setup.round_s)
+    slowdown = gossip.period_s / GossipConfig().period_s
+    async with PublicSwarm(setup, gossip=gossip) as swarm:
         num_guests = min(num_guests, get_aggregator(swarm.aggregators[0]).queue.slots.capacity)
         await swarm.add_guests(num_guests)
         await asyncio.sleep(WARM_UP_ROUNDS * setup.round_s)
@@ -109,12 +112,12 @@ async def simulate(setup: Setup, num_guests: int, num_rounds: int = MEASURED_ROU
         duration_s = num_rounds * setup.round_s
         delays_s = swarm.spawn(swarm.measure_delays_s(duration_s))
         aggregator = get_aggregator(swarm.aggregators[0])
-        (before,) = read_traffic(swarm, swarm.aggregators, GOSSIP_SLOWDOWN)
+        (before,) = read_traffic(swarm, swarm.aggregators, slowdown)
         swarm.network.pair_bytes.clear()
         with mock.patch.object(aggregator.queue, "judge", wraps=aggregator.queue.judge) as judge:
             await asyncio.sleep(duration_s)
         num_used = sum(call.args[1] is None for call in judge.call_args_list)
-        (after,) = read_traffic(swarm, swarm.aggregators, GOSSIP_SLOWDOWN)
+        (after,) = read_traffic(swarm, swarm.aggregators, slowdown)
         relayed_bytes = RELAYED_SHARE * sum(swarm.network.pair_bytes.values())
 
         all_signs_bytes = Selection().count_bytes(len(swarm.theta0))

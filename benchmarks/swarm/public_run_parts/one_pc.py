@@ -71,7 +71,7 @@ class Traffic(NamedTuple):
     upload: float
 
 
-def read_traffic(swarm: PublicSwarm, nodes: Sequence[Node], gossip_slowdown: int = GOSSIP_SLOWDOWN) -> list[Traffic]:
+def read_traffic(swarm: PublicSwarm, nodes: Sequence[Node], gossip_slowdown: float = GOSSIP_SLOWDOWN) -> list[Traffic]:
     traffic = []
     for node in nodes:
         transport = swarm.network.transports[node.id]

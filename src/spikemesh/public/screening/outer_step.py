@@ -7,7 +7,7 @@
 A few directions of a matrix dominate the mean, because each guest finds them alone. What only many guests can find
 together is small beside them. Orthogonalizing gives all directions the same size, as Muon does for a gradient (IsoLoCo,
 arXiv 2607.03011). The *remainder* is error feedback (Stich et al. 2018). The guests supply the momentum (see
-`diloco.outer.step`), and more of it here gained nothing. Decision 079 has the experiments.
+`diloco.outer.step`), and more of it here gained nothing. Decisions 079 and 089 have the experiments.
 
 Each value of the mean and of the remainder is divided by its learning-rate multiplier, as in a guest's update.
 
@@ -30,15 +30,21 @@ from spikemesh.swarm.codec import DENSE, QuantizedDelta, TiledTopK, compress, en
 from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, iter_tiles, iter_tiles_of, multiply_by_lr
 from spikemesh.utils.files.scratch import Blob
 
-MAX_OUTER_LR = 4.0
-"""The outer learning rate of 64 workers, the largest swarm whose loss has been measured."""
+WORKERS_EXPONENT = 0.45
+"""The outer learning rate grows with this power of the number of workers. Noise alone would allow the square root."""
 
 MAX_PLAIN_OUTER_LR = 1.6
 """The limit for other tensors than matrices. A gain that every guest corrects in full would oscillate from 2 on."""
 
-PROMPT_DELAY = 0.25
+LATE_OUTER_LR = 2.0
+"""The best outer learning rate of a large swarm whose aggregates arrive one round late."""
+
+INHERENT_DELAY = 0.25
+"""The stable rate is inversely proportional to the delay plus this. A guest's steps are old when it sends them."""
+
+MIN_DELAY = 1 / 8
 MAX_DELAY = 2.0
-"""Up to the first delay, in rounds, `MAX_OUTER_LR` is stable. A longer delay than the second counts as that."""
+"""A delay, in rounds, counts as within these bounds. Shorter ones have not been measured."""
 
 MIN_MATRIX_SIDE = 16
 """A tensor with a shorter side, such as the kernel of a convolution per channel, is not treated as a matrix."""
@@ -54,10 +60,9 @@ def compute_outer_lr(num_workers: float, delay: float = 0.0) -> float:
         delay: For how many rounds guests train on before they have merged an aggregate. They correct the same errors
             again in that time, so long steps would overshoot.
     """
-    delay = min(max(PROMPT_DELAY, delay), MAX_DELAY)
-    # On average, a guest's steps are also half a round old when its round ends.
-    stable_lr = MAX_OUTER_LR * (0.5 + PROMPT_DELAY) / (0.5 + delay)
-    return min(math.cbrt(num_workers), stable_lr)
+    delay = min(max(MIN_DELAY, delay), MAX_DELAY)
+    stable_lr = LATE_OUTER_LR * (INHERENT_DELAY + 1) / (INHERENT_DELAY + delay)
+    return min(math.pow(num_workers, WORKERS_EXPONENT), stable_lr)
 
 
 def orthogonalize(matrix: Floats) -> Floats:
