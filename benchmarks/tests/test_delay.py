@@ -19,7 +19,7 @@ pytestmark = pytest.mark.long
 
 def simulate_two_guests(costs: Costs) -> Measurement:
     with scale_limits():
-        return run_in_virtual_time(simulate(replace(ONE_PC, costs=costs), num_guests=2, num_rounds=3))
+        return run_in_virtual_time(simulate(replace(ONE_PC, num_fragments=1, costs=costs), num_guests=2, num_rounds=3))
 
 
 def test_each_cost_adds_to_the_delay() -> None:

@@ -132,7 +132,7 @@ def make_guest_messages() -> list[bytes]:
     messages = [
         Submission(),
         Submission(record=b"record", start_time_s=1e9),
-        Receipt(state="full", due_s=(0.0,), max_bytes=0, aggregate_seq=3, other_aggregators=(PEER,)),
+        Receipt(state="full", due_s=(0.0,), max_bytes=0, num_aggregates=3, other_aggregators=(PEER,)),
         Receipt(state="queued", due_s=(1.0,), max_bytes=9, outcomes=(Outcome(1, Rejection.COPY),)),
     ]
     return list(map(encode, messages))

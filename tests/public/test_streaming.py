@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.public.fragments import split_model
+from spikemesh.public.guest.state import Obstacle
 from spikemesh.public.protocol import Receipt, Rejection
 from spikemesh.public.screening.cohort import Submitted
 from spikemesh.public.screening.screening import Screening
@@ -24,7 +25,7 @@ from spikemesh.swarm.crdt.moderation import BanKey, Rollback, Steer
 from spikemesh.swarm.node import Node
 from testbed.simulator.cluster import STEP_TOKENS, get_digests
 from testbed.simulator.fixtures import NUM_COORDINATES
-from testbed.simulator.guests import QuadraticModel, SimulatedGuest, get_aggregator, get_guest
+from testbed.simulator.guests import QuadraticModel, SimulatedGuest, get_aggregator, get_guest, get_obstacle
 from tests.public.aggregator.test_aggregator import add_second_aggregator
 from tests.public.guest.test_rounds import Guest, make_genesis
 from tests.swarm.node.mesh import Mesh
@@ -277,6 +278,21 @@ async def test_latency_does_not_make_a_guest_late(mesh: Mesh, model: QuadraticMo
     contact.ask = ask_slowly
     await mesh.clock.sleep(5 * ROUND_S + 1)
     assert [each.fragment for each in list_aggregates(founder)[-12:]] == [0, 1, 2] * 4
+
+
+async def test_guest_pauses_if_it_lacks_earlier_aggregates_although_it_has_the_newest(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path
+) -> None:
+    founder, (guest,) = await start(mesh, model, tmp_path, steps_s=(STEP_S,))
+
+    def is_early_fragment(digest: bytes) -> bool:
+        return any(each.delta_hash == digest and not each.ends_round for each in list_aggregates(founder))
+
+    mesh.is_withheld = is_early_fragment
+    await mesh.wait_until(lambda: get_obstacle(guest.node) is Obstacle.BEHIND, timeout_s=5 * ROUND_S)
+    assert len(list_aggregates(guest.node)) >= 3
+    mesh.is_withheld = lambda digest: False
+    await mesh.wait_until(lambda: get_obstacle(guest.node) is None, timeout_s=5 * ROUND_S)
 
 
 async def test_guest_saves_its_state_only_when_it_stops(mesh: Mesh, model: QuadraticModel, tmp_path: Path) -> None:

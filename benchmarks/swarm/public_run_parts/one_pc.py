@@ -24,11 +24,12 @@ from spikemesh.lm.plan.aggregator import RELAYED_SHARE, AggregatorPlan
 from spikemesh.lm.plan.planner import Scenario, plan_run
 from spikemesh.lm.presets import load_preset
 from spikemesh.public.protocol import Submission, send_submission
-from spikemesh.public.signs import Selection
+from spikemesh.public.signs import select_groups
+from spikemesh.public.status import describe_guest
 from spikemesh.run.config.link import HOME_LINK, Link
 from spikemesh.run.costs.usage import DAY_S
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta
-from spikemesh.swarm.crdt.aggregates import estimate_delta_bytes
+from spikemesh.swarm.crdt.aggregates import DEFAULT_FRAGMENTS, estimate_delta_bytes
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.gossip import GossipConfig
 from testbed.deltas import select_top_k
@@ -50,11 +51,12 @@ ONE_PC = Setup(
     num_parameters=PRESET.family.num_parameters,
     num_aggregators=1,
     round_s=ROUND_S,
+    num_fragments=DEFAULT_FRAGMENTS,
     aggregator_link=HOME_LINK,
     assumed_link=HOME_LINK,
     guest_links=GUEST_LINKS,
     gossip_mbit=0.2,
-    costs=ASSUMED_COSTS.scale(PRESET.family.num_parameters / NUM_PARAMETERS),
+    costs=ASSUMED_COSTS.scale(PRESET.family.num_parameters / DEFAULT_FRAGMENTS / NUM_PARAMETERS),
 )
 GOSSIP_SLOWDOWN = 20
 GOSSIP = GossipConfig(period_s=GOSSIP_SLOWDOWN * GossipConfig().period_s)
@@ -125,17 +127,9 @@ def count_used(swarm: PublicSwarm) -> int:
 
 def compute_used_share(swarm: PublicSwarm) -> float:
     """Return the share of all updates so far that are in aggregates, apart from those on their way into the next."""
-    aggregator = get_aggregator(swarm.aggregators[0])
-    assert aggregator is not None
-    num_made = 0
-    for guest in swarm.guests:
-        outbox = get_guest(guest.node).outbox
-        if outbox.newest is not None:
-            is_on_its_way = bool(outbox.unsent) or any(
-                update.signer == guest.node.id for update in aggregator.queue.waiting
-            )
-            num_made += outbox.newest.body.seq - is_on_its_way
-    return count_used(swarm) / num_made
+    totals = [describe_guest(get_guest(guest.node)) for guest in swarm.guests]
+    num_used = sum(total.num_credited_updates for total in totals)
+    return num_used / sum(total.num_submitted - total.num_pending for total in totals)
 
 
 async def measure_rounds(swarm: PublicSwarm, num_guests: int, num_rounds: int) -> float:
@@ -145,7 +139,7 @@ async def measure_rounds(swarm: PublicSwarm, num_guests: int, num_rounds: int) -
     return (count_used(swarm) - before) / (num_guests * num_rounds)
 
 
-async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24) -> None:
+async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 12) -> None:
     async with PublicSwarm(ONE_PC, gossip=GOSSIP) as swarm:
         swarm.spawn(train_as_member(swarm))
         await swarm.add_guests(num_guests)
@@ -157,9 +151,9 @@ async def play_steady(report: Report, num_guests: int = 50, num_rounds: int = 24
         used_share = await measure_rounds(swarm, num_guests, num_rounds)
         note = f"of one update per guest and round, for {num_guests} guests and {num_rounds} rounds"
         report.record("steady.used", used_share, "share", note=note)
-        sizes = [get_guest(node).outbox.newest.body.delta_bytes for node in guests if get_guest(node).outbox.newest]
-        sent_share = statistics.mean(sizes) / Selection().count_bytes(len(swarm.theta0))
-        report.record("steady.signs", sent_share, "share", note="sent in the last updates")
+        size = len(swarm.theta0)
+        sent_share = statistics.mean(1 / select_groups(size, get_guest(node).max_bytes, 0).stride for node in guests)
+        report.record("steady.signs", sent_share, "share", note="that the guests' links allow")
         report.record(
             "steady.median_lag", statistics.median(swarm.lags_s), "s", note="until a guest has merged an aggregate"
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from spikemesh.public.protocol import Rejection
 from spikemesh.swarm.codec.records import MAX_TOKENS
-from spikemesh.swarm.crdt import RecordSet, Update
+from spikemesh.swarm.crdt import RecordSet, Update, derive_aggregate_key
 from spikemesh.swarm.crdt.aggregates import compute_round_s
 
 MAX_NEW_KEYS = 64
@@ -53,6 +53,14 @@ def get_max_update_tokens(records: RecordSet) -> int:
         round_tokens=genesis.round_tokens,
     )
     return min(max_tokens, MAX_TOKENS)
+
+
+def count_aggregates(records: RecordSet, aggregator: bytes) -> int:
+    """Return how many aggregates of `aggregator` a node has. They arrive in any order, so the newest does not tell."""
+    key = derive_aggregate_key(aggregator)
+    num_sealed = max((tally.max_seq for tally in records.list_tallies(key)), default=0)
+    bodies = (record.body for record in records.tail.values())
+    return num_sealed + sum(body.worker == key and body.seq > num_sealed for body in bodies)
 
 
 def find_rejection(update: Update, records: RecordSet) -> Rejection | None:

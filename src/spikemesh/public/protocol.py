@@ -100,7 +100,7 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True):
         max_bytes: How large all fragments of an update may be together, if they are to arrive in time.
         outcomes: What has become of this guest's recent fragments, oldest first.
         follows_older_process: Whether this key's previous submission had an earlier `start_time_s`.
-        aggregate_seq: The sequence number of the sender's newest aggregate. It shows how many the guest lacks.
+        num_aggregates: The number of aggregates that the sender has published. It shows how many the guest lacks.
         awaited_seq: The highest sequence number that the aggregate with the offered fragment can have.
         other_aggregators: Where else to ask if this aggregator is full. A newcomer's ticket may be older than they are.
     """
@@ -110,7 +110,7 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True):
     max_bytes: Size
     outcomes: Annotated[tuple[Outcome, ...], Meta(max_length=MAX_OUTCOMES)] = ()
     follows_older_process: bool = False
-    aggregate_seq: Counter = 0
+    num_aggregates: Counter = 0
     awaited_seq: Counter = 0
     other_aggregators: Annotated[tuple[PeerInfo, ...], Meta(max_length=MAX_OTHER_AGGREGATORS)] = ()
 

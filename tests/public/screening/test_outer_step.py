@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from spikemesh.public.fragments import split_model
 from spikemesh.public.screening.outer_step import (
     DAMPING,
-    MAX_OUTER_LR,
     MAX_PLAIN_OUTER_LR,
     MIN_MATRIX_SIDE,
     OuterStep,
@@ -94,14 +93,14 @@ def test_a_vanishing_matrix_stays_finite_and_small(value: float) -> None:
 def test_the_outer_learning_rate_grows_with_the_workers_up_to_a_limit() -> None:
     rates = [compute_outer_lr(num_workers) for num_workers in range(1, 5000)]
     assert rates == sorted(rates)
-    assert (rates[0], rates[-1]) == (1, MAX_OUTER_LR)
+    assert rates[0] == 1 and rates[100] == rates[-1] < 7
 
 
 @given(st.floats(min_value=0), st.floats(min_value=0))
 def test_late_aggregates_shorten_the_steps_of_a_large_swarm_but_not_of_a_lone_guest(
     delay: float, further: float
 ) -> None:
-    assert 1 <= compute_outer_lr(200, delay + further) <= compute_outer_lr(200, delay) <= MAX_OUTER_LR
+    assert 1 <= compute_outer_lr(200, delay + further) <= compute_outer_lr(200, delay) <= compute_outer_lr(200)
     assert compute_outer_lr(1, delay) == 1
 
 

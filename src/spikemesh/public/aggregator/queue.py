@@ -22,7 +22,7 @@ from spikemesh.public.aggregator.guest_log import GuestLog
 from spikemesh.public.aggregator.schedule import TRANSFER_SHARE, Schedule
 from spikemesh.public.aggregator.slots import Slots
 from spikemesh.public.aggregator.traffic import AggregatorTraffic
-from spikemesh.public.limits import find_rejection, get_round_s
+from spikemesh.public.limits import count_aggregates, find_rejection, get_round_s
 from spikemesh.public.protocol import (
     FAULTS,
     MAX_OTHER_AGGREGATORS,
@@ -162,7 +162,8 @@ class GuestQueue:
             if record.body.signer != key:
                 raise InvalidData("only the signer of an update may submit it")
             receipt = self._submit(record.body)
-            receipt = replace(receipt, awaited_seq=receipt.aggregate_seq + self._count_aggregates_until(record.body))
+            last_seq = ledger.records.find_max_seq(derive_aggregate_key(self._context.identity.id))
+            receipt = replace(receipt, awaited_seq=last_seq + self._count_aggregates_until(record.body))
         if receipt.state == "full":
             others = self._peers.list_own_addresses(ledger.records.sealers_in_turn[:MAX_OTHER_AGGREGATORS])
             receipt = replace(receipt, other_aggregators=tuple(map(to_peer_info, others)))
@@ -241,7 +242,7 @@ class GuestQueue:
             due_s=appointment.due_s,
             max_bytes=appointment.max_bytes,
             outcomes=outcomes,
-            aggregate_seq=self._context.ledger.records.find_max_seq(derive_aggregate_key(self._context.identity.id)),
+            num_aggregates=count_aggregates(self._context.ledger.records, self._context.identity.id),
         )
 
     def _check(self, update: Update) -> Rejection | None:

@@ -20,11 +20,11 @@ from spikemesh.public.guest.contact import Contact
 from spikemesh.public.guest.outbox import Outbox
 from spikemesh.public.guest.sent_updates import PendingFragments, SentUpdates
 from spikemesh.public.guest.state import Applying, Idle, Obstacle, Starting, State, Training, Waiting
-from spikemesh.public.limits import MIN_GRACE_S, find_rejection, get_round_s
+from spikemesh.public.limits import MIN_GRACE_S, count_aggregates, find_rejection, get_round_s
 from spikemesh.public.protocol import Receipt, Rejection
 from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import PART_BYTES
-from spikemesh.swarm.crdt import Record, RecordSet, derive_aggregate_key
+from spikemesh.swarm.crdt import Record, RecordSet
 from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.node import Node
 from spikemesh.utils.files.scratch import Blob
@@ -228,8 +228,8 @@ class Guest:
 
     def _count_lacking_rounds(self, answer: _Answer) -> float:
         """Return how many rounds of aggregates the answering aggregator has published that this node lacks."""
-        own_seq = self.node.ledger.records.find_max_seq(derive_aggregate_key(answer.aggregator))
-        return (answer.receipt.aggregate_seq - own_seq) / self.num_fragments
+        num_held = count_aggregates(self.node.ledger.records, answer.aggregator)
+        return (answer.receipt.num_aggregates - num_held) / self.num_fragments
 
     # --- Turns
 
