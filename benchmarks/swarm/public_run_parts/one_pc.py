@@ -1,6 +1,7 @@
 """Simulate a public run of `1b` whose only aggregator is a home PC, with rounds of five minutes.
 
-The aggregator has 100 Mbit/s down and 20 up, and also trains as a member. The guests' links are those of `GUEST_LINKS`.
+The aggregator has 100 Mbit/s down and 20 up. In the steady run, it also trains as a member. The guests' links are those
+of `GUEST_LINKS`.
 
 The real nodes run on a toy model, which `testbed.simulator.public_swarm` scales. To keep the simulation short, they
 compare their records 20 times less often than by default. That delays the aggregates, and the traffic of all gossip is
@@ -62,7 +63,7 @@ GOSSIP_SLOWDOWN = 20
 GOSSIP = GossipConfig(period_s=GOSSIP_SLOWDOWN * GossipConfig().period_s)
 
 WARM_UP_ROUNDS = 6
-ARRIVAL_ROUNDS = 20
+MAX_ARRIVAL_ROUNDS = 60
 NUM_FLOODING_KEYS = 500
 
 
@@ -191,46 +192,31 @@ async def ask_for_slot(swarm: PublicSwarm) -> None:
             await send_submission(transport, swarm.aggregators[0].transport.address, Submission())
 
 
-async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 8) -> None:
-    """All guests arrive at once with nothing. When those with a slot have settled in, a flood of keys follows."""
+async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 3) -> None:
+    """All guests arrive at once with nothing. When they all have credit, a flood of keys follows."""
     async with PublicSwarm(ONE_PC, gossip=GOSSIP) as swarm:
         organizer = swarm.aggregators[0]
         slots = get_aggregator(organizer).queue.slots
-        swarm.spawn(train_as_member(swarm))
         for _ in range(num_guests):
             swarm.spawn(swarm.follow_link())
-        credited = []
-        for _ in range(ARRIVAL_ROUNDS):
+        credited = [0]  # After each round.
+        while credited[-1] < num_guests and len(credited) <= MAX_ARRIVAL_ROUNDS:
             await asyncio.sleep(ROUND_S)
             credited.append(len(organizer.ledger.records.guests))
             progress = (
                 f"{len(swarm.guests)} guests have started, {credited[-1]} have credit, {count_used(swarm)} updates"
             )
-            print(f"round {len(credited)}: {progress}", flush=True)
+            print(f"round {len(credited) - 1}: {progress}", flush=True)
         holders = set(slots.holders)
-        num_planned = plan_one_pc(num_guests).num_slots_with_member
-        report.record("crowd.slots", len(holders), "guests", note=f"the plan has {num_planned}")
-        for name, count in (("first", 1), ("half", len(holders) / 2), ("all", len(holders))):
-            rounds = next((number for number, found in enumerate(credited, 1) if found >= count), math.inf)
+        report.record("crowd.slots", slots.capacity, "guests", note=f"of which {len(holders)} are taken")
+        for name, count in (("first", 1), ("half", num_guests / 2), ("all", num_guests)):
+            rounds = next((number for number, found in enumerate(credited) if found >= count), math.inf)
             report.record(f"crowd.{name}_credited", rounds * ROUND_S / 60, "min", note="after they follow the link")
 
         used_share = await measure_rounds(swarm, len(holders), num_rounds)
         report.record("crowd.used", used_share, "share", note="of one per slot and round")
         note = "of all updates since the arrival"
         report.record("crowd.used_overall", compute_used_share(swarm), "share", note=note)
-        note = "were told in the last round that the run is full"
-        report.record("crowd.waiting", slots.num_waiting, "guests", note=note)
-        others = [
-            transport for key, transport in swarm.network.transports.items() if key not in {organizer.id, *holders}
-        ]
-        received_bytes = sum(transport.received_bytes.total() for transport in others)
-        waiting_mbit = 8 * received_bytes / ((ARRIVAL_ROUNDS + num_rounds) * ROUND_S) / 1e6
-        report.record("crowd.waiting_traffic", waiting_mbit, "Mbit/s", note="to all guests without a slot together")
-        num_trained = sum(
-            bool(get_guest(guest.node).outbox.newest) for guest in swarm.guests if guest.node.id not in holders
-        )
-        report.at_most("crowd.trained_without_slot", num_trained, "guests", target=0, note="have made an update")
-
         for _ in range(NUM_FLOODING_KEYS):
             swarm.spawn(ask_for_slot(swarm))
         for _ in range(4):

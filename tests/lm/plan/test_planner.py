@@ -289,7 +289,7 @@ def test_a_connection_that_cannot_keep_up_lengthens_a_public_run(slow: dict[str,
 def test_the_plan_of_one_pc_matches_the_simulator() -> None:
     measured = read_results("public_run.one_pc")
     aggregator = plan("1b", {"outer.round_s": 300}, is_public=True, num_workers=50, link=HOME_LINK).aggregator
-    assert 50 <= aggregator.num_slots_with_member <= measured["crowd.slots"]
+    assert 200 <= aggregator.num_slots_with_member <= aggregator.num_slots == measured["crowd.slots"]
     assert 86_400 * aggregator.download_bytes_per_s / 1e9 == pytest.approx(
         measured["steady.aggregator_download"], rel=0.15
     )
