@@ -217,6 +217,10 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 3)
         report.record("crowd.used", used_share, "share", note="of one per slot and round")
         note = "of all updates since the arrival"
         report.record("crowd.used_overall", compute_used_share(swarm), "share", note=note)
+        others = [guest.node for guest in swarm.guests if guest.node.id not in slots.holders]
+        num_trained = sum(bool(get_guest(node).outbox.newest) for node in others)
+        report.at_most("crowd.trained_without_slot", num_trained, "guests", target=0, note="have made an update")
+
         for _ in range(NUM_FLOODING_KEYS):
             swarm.spawn(ask_for_slot(swarm))
         for _ in range(4):
