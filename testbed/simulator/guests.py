@@ -152,7 +152,7 @@ class SimulatedGuest:
         newest = guest.outbox.newest
         seq = 1
         if newest is not None:
-            seq = newest.body.seq if fragment > newest.body.fragment else newest.body.seq + 1
+            seq = newest.body.seq if guest.continues_update(fragment) else newest.body.seq + 1
         seed = int.from_bytes(blake3(node.id + (seq + (fragment << 32)).to_bytes(8)).digest(8))
         selection = select_groups(ledger.num_coordinates, guest.max_bytes, seq)
         theta = ledger.materialize(ledger.replica.accumulator)
@@ -167,6 +167,7 @@ class SimulatedGuest:
             delta_bytes=len(delta),
             seq=seq,
             round=seq,
+            time_s=int(node.clock.time_s()),
             clock=ledger.records.next_clock,
             num_tokens=ledger.genesis.round_tokens or 1,
             name=node.name,

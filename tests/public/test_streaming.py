@@ -132,6 +132,16 @@ async def test_fragment_that_misses_its_cohort_waits_for_the_next_round(mesh: Me
     assert set(get_aggregator(founder).queue.log.recent) == {None}
 
 
+async def test_fragments_before_and_after_a_pause_are_different_updates(mesh: Mesh, model: QuadraticModel) -> None:
+    await mesh.join(0, screening=model.screening)
+    guest = SimulatedGuest(await mesh.join(10, invite=None), model, signal=SIGNAL)
+    for fragment in range(NUM_FRAGMENTS):
+        await guest.submit(fragment)
+        await mesh.clock.sleep(ROUND_S + INTERVAL_S)
+    statistics = describe_guest(get_guest(guest.node))
+    assert statistics.num_submitted == statistics.num_credited_updates == NUM_FRAGMENTS
+
+
 async def test_round_is_listed_although_its_last_cohort_is_empty(mesh: Mesh, model: QuadraticModel) -> None:
     founder = await mesh.join(0, screening=model.screening)
     guest = SimulatedGuest(await mesh.join(10, invite=None), model, signal=SIGNAL)

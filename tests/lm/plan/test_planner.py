@@ -253,7 +253,7 @@ def test_the_estimated_delay_matches_the_simulator(row: str, preset: str) -> Non
     """If this fails after the benchmark has run again, fit the constants of `lm/plan/delay.py` to it."""
     measured = read_results("public_run.delay")
     round_s = 60 * measured[f"{row}.round"]
-    overrides = {"outer.round_s": round_s, "outer.fragments": int(measured.get(f"{row}.fragments", 1))}
+    overrides = {"outer.round_s": round_s, "outer.fragments": int(measured[f"{row}.fragments"])}
     num_guests = int(measured[f"{row}.guests"])
     result = plan(preset, overrides, is_public=True, num_workers=num_guests, mbit=GUEST_MBIT, link=HOME_LINK)
     assert result.delay.total_s / round_s == pytest.approx(measured[f"{row}.delay"], rel=0.2)
@@ -287,15 +287,12 @@ def test_a_connection_that_cannot_keep_up_lengthens_a_public_run(slow: dict[str,
 
 
 def test_the_plan_of_one_pc_matches_the_simulator() -> None:
-    measured = read_results("public_run.one_pc")
     aggregator = plan("1b", {"outer.round_s": 300}, is_public=True, num_workers=50, link=HOME_LINK).aggregator
-    assert 200 <= aggregator.num_slots_with_member <= aggregator.num_slots == measured["crowd.slots"]
-    assert 86_400 * aggregator.download_bytes_per_s / 1e9 == pytest.approx(
-        measured["steady.aggregator_download"], rel=0.15
-    )
-    assert 86_400 * aggregator.upload_bytes_per_s / 1e9 == pytest.approx(measured["steady.aggregator_upload"], rel=0.15)
-    # The plan leaves out the gossip, and the updates of the member in the simulation.
-    assert 86_400 * aggregator.relay_bytes_per_s / 1e9 == pytest.approx(measured["steady.relay"], rel=0.25)
+    assert 200 <= aggregator.num_slots == read_results("public_run.one_pc")["crowd.slots"]
+    measured = read_results("public_run.delay")
+    assert 86_400 * aggregator.download_bytes_per_s / 1e9 == pytest.approx(measured["1b_50.download"], rel=0.15)
+    assert 86_400 * aggregator.upload_bytes_per_s / 1e9 == pytest.approx(measured["1b_50.upload"], rel=0.15)
+    assert 86_400 * aggregator.relay_bytes_per_s / 1e9 == pytest.approx(measured["1b_50.relay"], rel=0.15)
 
 
 def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warnings(run: Run) -> None:

@@ -352,10 +352,7 @@ class RoundManager:
 
     def make_update(self, result: RoundResult) -> Update:
         """Describe the round or the fragment that is due, for the policy to sign. Call `save_next_state` first."""
-        # The fragments of one update share its number, and come in ascending order.
-        last = self.policy.get_last_update()
-        is_latest = last is not None and last.signer == self._node.id and last.seq == self._seq
-        continues_last = last is not None and is_latest and result.fragment > last.fragment
+        seq = self._seq if self.policy.continues_update(result.fragment) else self._seq + 1
         return Update(
             run_id=self._ledger.run_id,
             signer=self._node.id,
@@ -364,7 +361,7 @@ class RoundManager:
             weight=result.weight,
             delta_hash=blake3(result.delta).digest(),
             delta_bytes=len(result.delta),
-            seq=self._seq if continues_last else self._seq + 1,
+            seq=seq,
             round=min(self.num_completed + 1, MAX_ROUNDS),
             clock=self.records.next_clock,
             version_vector=self.records.make_version_vector(self._node.id),

@@ -151,6 +151,18 @@ class Guest:
             self._delivery_start_s = self.node.clock.boottime_s()
             self._has_news.set()
 
+    def continues_update(self, fragment: int) -> bool:
+        """Return whether this fragment, if it is signed now, is for the same round of the aggregator as the last one.
+
+        After a pause it is not, and an update that spanned two rounds would be credited as two. Any thread may ask.
+        """
+        newest = self.outbox.newest
+        if newest is None or newest.body.signer != self.node.id or fragment <= newest.body.fragment:
+            return False
+        num_rounds = (self.node.clock.time_s() - newest.body.time_s) / self.round_s
+        expected_rounds = (fragment - newest.body.fragment) / self.num_fragments
+        return num_rounds < expected_rounds + 1 / 2
+
     async def deliver(self, record: Record, delta: Blob) -> None:
         """Store a fragment durably, and return without waiting for an aggregator. It must not be in the outbox yet."""
         if not self.outbox.unsent:

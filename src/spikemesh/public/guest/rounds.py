@@ -102,6 +102,9 @@ class GuestRounds(RoundPolicy):
         newest = self._guest.outbox.newest
         return None if newest is None else newest.body
 
+    def continues_update(self, fragment: int) -> bool:
+        return self._guest.continues_update(fragment)
+
     def compress(self, learner: Learner, snapshot: RoundSnapshot, records: RecordSet) -> RoundResult:
         return self._sender.compress(learner.outer, snapshot, self._due_index, max_bytes=self._guest.max_bytes)
 
