@@ -239,6 +239,13 @@ def test_the_quoted_speedups_are_those_of_the_benchmark() -> None:
         assert quoted.speedup == round(measured, 1), quoted
 
 
+def test_the_speedups_were_measured_with_the_simulated_delay() -> None:
+    emulated = json.loads((RESULTS / "speedup" / "spiking.guests32.json").read_text())["inputs"]
+    simulated = read_results("public_run.delay")
+    assert (emulated["aggregators"], emulated["fragments"]) == (1, simulated["1b_50.fragments"])
+    assert simulated["1b_50.delay"] <= emulated["delay"] == MEASURED_DELAY <= 1.2 * simulated["1b_50.delay"]
+
+
 def test_the_estimated_speedup_passes_through_the_measured_ones_and_never_exceeds_them() -> None:
     early = [result for result in MEASURED_SPEEDUPS if (result.worker, result.model) == ("guest", "spiking")]
     for results, delay in ((early, MEASURED_DELAY), (LATE_SPEEDUPS, LATE_DELAY)):

@@ -32,22 +32,22 @@ class Speedup(msgspec.Struct, frozen=True):
 
 
 MEASURED_SPEEDUPS = (
-    Speedup("member", 16, 20, "spiking", 6.8),
-    Speedup("guest", 16, 20, "spiking", 3.5),
-    Speedup("guest", 64, 20, "spiking", 5.7),
-    Speedup("guest", 1, 240, "spiking", 1.2),
+    Speedup("member", 16, 20, "spiking", 6.9),
+    Speedup("guest", 16, 20, "spiking", 5.1),
+    Speedup("guest", 64, 20, "spiking", 8.7),
+    Speedup("guest", 1, 240, "spiking", 1.1),
     Speedup("guest", 1, 240, "transformer", 1.1),
-    Speedup("guest", 4, 240, "spiking", 3.4),
+    Speedup("guest", 4, 240, "spiking", 3.9),
     Speedup("guest", 4, 240, "transformer", 3.3),
-    Speedup("guest", 32, 240, "spiking", 14.5),
+    Speedup("guest", 32, 240, "spiking", 16.9),
     Speedup("guest", 32, 240, "transformer", 12.0),
 )
-MEASURED_DELAY = 0.25
-"""The guests' aggregates arrived this many rounds after their updates."""
+MEASURED_DELAY = 0.125
+"""The spiking model's aggregates arrived this many rounds after their updates."""
 
 LATE_SPEEDUPS = (
-    Speedup("guest", 64, 20, "spiking", 3.0),
-    Speedup("guest", 32, 240, "spiking", 10.5),
+    Speedup("guest", 64, 20, "spiking", 3.8),
+    Speedup("guest", 32, 240, "spiking", 11.0),
 )
 LATE_DELAY = 1.0
 """Two of those swarms, one for each length of a run, were also measured with this delay."""
