@@ -106,7 +106,9 @@ class SentUpdates:
         for seq in newest_first[:num_new]:
             sent = self._uncredited.pop(seq)
             self._credited_seq = max(self._credited_seq, seq)
-            if self._is_rejected(sent):  # It is credited only for its few other fragments.
+            # A mostly rejected update is credited only for its few other fragments. One that was rejected in full and
+            # is credited anyway had been used before it was offered again.
+            if self._is_rejected(sent) and len(sent.rejections) < self._num_fragments:
                 continue
             if sent.is_unused:  # Its aggregate was only late.
                 self.num_unused -= 1
