@@ -134,6 +134,7 @@ class SimulatedGuest:
         self._model = model
         self.signal = signal
         self.steps_per_round = 32
+        self.num_fragments_sent = 0
         self.on_submit: Callable[[Record], None] | None = None
         genesis = node.ledger.genesis
         self._fragments = split_model(genesis.tensors, genesis.num_fragments)
@@ -175,6 +176,7 @@ class SimulatedGuest:
         )
         record = sign_record(replace(update, **fields), node.context.identity.private_key)
         await guest.deliver(record, delta)
+        self.num_fragments_sent += 1
         if self.on_submit is not None:
             self.on_submit(record)
         return record

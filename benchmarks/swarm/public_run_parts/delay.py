@@ -23,7 +23,7 @@ from unittest import mock
 
 from benchmarks.common.report import Report
 from benchmarks.swarm.public_run_parts.costs import LARGE_COHORT, measure_host_costs
-from benchmarks.swarm.public_run_parts.one_pc import GB_PER_DAY, ONE_PC, ROUND_S, read_traffic
+from benchmarks.swarm.public_run_parts.one_pc import GB_PER_DAY, ONE_PC, ROUND_S, read_traffic, record_outcomes
 from spikemesh.lm.plan.aggregator import RELAYED_SHARE, estimate_gradient_s, estimate_loss_test_s
 from spikemesh.lm.plan.rules_of_thumb import GPU_FLOP_PER_S, guess_tokens_per_s
 from spikemesh.lm.presets import Preset, load_preset
@@ -114,9 +114,9 @@ async def simulate(setup: Setup, num_guests: int, num_rounds: int = MEASURED_ROU
         aggregator = get_aggregator(swarm.aggregators[0])
         (before,) = read_traffic(swarm, swarm.aggregators, slowdown)
         swarm.network.pair_bytes.clear()
-        with mock.patch.object(aggregator.queue, "judge", wraps=aggregator.queue.judge) as judge:
-            await asyncio.sleep(duration_s)
-        num_used = sum(call.args[1] is None for call in judge.call_args_list)
+        outcomes = record_outcomes(swarm)
+        await asyncio.sleep(duration_s)
+        num_used = outcomes[None]
         (after,) = read_traffic(swarm, swarm.aggregators, slowdown)
         relayed_bytes = RELAYED_SHARE * sum(swarm.network.pair_bytes.values())
 

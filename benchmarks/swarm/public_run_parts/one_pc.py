@@ -15,6 +15,7 @@ import contextlib
 import math
 import random
 import statistics
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -24,12 +25,12 @@ from spikemesh.errors import PeerUnreachable
 from spikemesh.lm.plan.aggregator import RELAYED_SHARE, AggregatorPlan
 from spikemesh.lm.plan.planner import Scenario, plan_run
 from spikemesh.lm.presets import load_preset
-from spikemesh.public.protocol import Submission, send_submission
+from spikemesh.public.protocol import Rejection, Submission, send_submission
 from spikemesh.public.signs import select_groups
-from spikemesh.public.status import describe_guest
 from spikemesh.run.config.link import HOME_LINK, Link
 from spikemesh.run.costs.usage import DAY_S
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta
+from spikemesh.swarm.crdt import Update
 from spikemesh.swarm.crdt.aggregates import DEFAULT_FRAGMENTS, estimate_delta_bytes
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.gossip import GossipConfig
@@ -126,11 +127,29 @@ def count_used(swarm: PublicSwarm) -> int:
     return sum(records.count_credit(guest.node.id).num_updates for guest in swarm.guests)
 
 
-def compute_used_share(swarm: PublicSwarm) -> float:
-    """Return the share of all updates so far that are in aggregates, apart from those on their way into the next."""
-    totals = [describe_guest(get_guest(guest.node)) for guest in swarm.guests]
-    num_used = sum(total.num_credited_updates for total in totals)
-    return num_used / sum(total.num_submitted - total.num_pending for total in totals)
+def record_outcomes(swarm: PublicSwarm) -> Counter[Rejection | None]:
+    """Return a counter of what becomes of the fragments that the aggregator judges from now on."""
+    outcomes = Counter[Rejection | None]()
+    queue = get_aggregator(swarm.aggregators[0]).queue
+    judge = queue.judge
+
+    def judge_and_count(update: Update, rejection: Rejection | None) -> None:
+        outcomes[rejection] += 1
+        judge(update, rejection)
+
+    queue.judge = judge_and_count
+    return outcomes
+
+
+def compute_used_share(swarm: PublicSwarm, outcomes: Counter[Rejection | None]) -> float:
+    """Return the share of all fragments so far that are in aggregates, apart from those that are on their way."""
+    on_their_way = set(get_aggregator(swarm.aggregators[0]).queue.waiting)
+    for guest in swarm.guests:
+        guest_side = get_guest(guest.node)
+        missing = guest_side.pending.list_missing(swarm.aggregators[0].ledger.records)
+        on_their_way.update(record.body for record in guest_side.outbox.unsent if record.body in missing)
+    num_sent = sum(guest.num_fragments_sent for guest in swarm.guests)
+    return outcomes[None] / (num_sent - len(on_their_way))
 
 
 async def measure_rounds(swarm: PublicSwarm, num_guests: int, num_rounds: int) -> float:
@@ -197,6 +216,7 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 3)
     async with PublicSwarm(ONE_PC, gossip=GOSSIP) as swarm:
         organizer = swarm.aggregators[0]
         slots = get_aggregator(organizer).queue.slots
+        outcomes = record_outcomes(swarm)
         for _ in range(num_guests):
             swarm.spawn(swarm.follow_link())
         credited = [0]  # After each round.
@@ -215,8 +235,8 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 3)
 
         used_share = await measure_rounds(swarm, len(holders), num_rounds)
         report.record("crowd.used", used_share, "share", note="of one per slot and round")
-        note = "of all updates since the arrival"
-        report.record("crowd.used_overall", compute_used_share(swarm), "share", note=note)
+        note = "of all fragments since the arrival"
+        report.record("crowd.used_overall", compute_used_share(swarm, outcomes), "share", note=note)
         others = [guest.node for guest in swarm.guests if guest.node.id not in slots.holders]
         num_trained = sum(bool(get_guest(node).outbox.newest) for node in others)
         report.at_most("crowd.trained_without_slot", num_trained, "guests", target=0, note="have made an update")
@@ -234,11 +254,16 @@ async def play_crowd(report: Report, num_guests: int = 200, num_rounds: int = 3)
 async def play_slow_line(report: Report, num_guests: int = 50, num_rounds: int = 24) -> None:
     """The aggregator assumes the default link, but has a twentieth of its upload. It does not train."""
     async with PublicSwarm(replace(ONE_PC, aggregator_link=SLOW_LINK), gossip=GOSSIP) as swarm:
+        outcomes = record_outcomes(swarm)
         await swarm.add_guests(num_guests)
         await asyncio.sleep(num_rounds * ROUND_S)
-        pace = await measure_rounds(swarm, num_guests, num_rounds)
+        num_before = outcomes[None]
+        await asyncio.sleep(num_rounds * ROUND_S)
+        pace = (outcomes[None] - num_before) / (num_guests * num_rounds * ONE_PC.num_fragments)
         report.record("slow.pace", pace, "share", note=f"of one update per guest and round, at {SLOW_LINK} Mbit/s")
-        report.record("slow.used", compute_used_share(swarm), "share", note="of the updates that guests have trained")
+        report.record(
+            "slow.used", compute_used_share(swarm, outcomes), "share", note="of the fragments that guests have sent"
+        )
         report.record("slow.worst_lag", swarm.worst_lag_s, "s", note="of all aggregates and guests")
 
 

@@ -49,7 +49,7 @@ def describe_guest(guest: Guest) -> GuestStatistics:
         num_credited_updates=credit.num_updates,
         num_credited_tokens=credit.num_tokens,
         is_established=entry is not None and entry.is_established,
-        num_submitted=last_seq,
+        num_submitted=max(last_seq, credit.num_updates),  # An update with a late fragment is credited in two rounds.
         num_pending=num_pending,
         credit_in_s=_estimate_credit_in_s(guest, has_pending=num_pending > 0),
         num_unused=max(num_unused, sent.num_unused),  # Only `sent` knows those that were scaled down to almost nothing.
