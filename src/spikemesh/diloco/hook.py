@@ -330,7 +330,7 @@ class StepHook:
         return JobResult.CONTINUE
 
     async def _publish(self, snapshot: RoundSnapshot) -> JobResult:
-        """Compute an update or a fragment and publish it, even if the node begins to stop. Then let training go on."""
+        """Compute an update or a fragment and publish it, even if the node begins to stop. Then continue training."""
         learner = self._learner
         rounds = self._rounds
         policy = rounds.policy

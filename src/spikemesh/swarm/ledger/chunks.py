@@ -31,7 +31,7 @@ MAX_RESIDENT_CHUNKS = 256
 
 AGGREGATOR_COPIES = 2
 MAX_AGGREGATOR_CHUNKS = 16_384
-"""An aggregator also has room for its sum and for the one that it seals, but for at most 8 GiB in all.
+"""An aggregator also keeps in memory its sum and the one that it seals, but at most 8 GiB in all.
 
 It runs day and night, and would otherwise wear its disk out by writing the whole sum in every round.
 """

@@ -203,7 +203,7 @@ class RelayedDownload(MultipartDownload):
             if peer.id in self._deadlines_s:
                 continue
             self._deadlines_s[peer.id] = _now_s()
-            self._search.note_holder(peer)  # The search must go on while this peer stalls.
+            self._search.note_holder(peer)  # The search must continue while this peer stalls.
             try:
                 # Most peers refuse, so only one request is sent at first.
                 if await self._fetch_next_part(peer, hashes):

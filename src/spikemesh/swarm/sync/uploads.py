@@ -70,7 +70,7 @@ FIRST_COPIES = 3
 MAX_SPREAD_SHARE = 1 / 4
 """A member uploads this many copies of a new delta, and leaves the rest to the guests until the next aggregate is due.
 
-That is at most this share of a round. It then serves whoever lacks the delta, as the copies may have been withheld.
+That is at most this share of a round. It then serves any guest without it, as the copies may have been withheld.
 """
 
 NEWCOMER_QUIET_S = 60.0
