@@ -1,4 +1,4 @@
-"""Default rounds keep a guest within its monthly traffic, and leave room for the guests that the organizer expects."""
+"""Default rounds keep a guest within its monthly traffic, and give a slot to each guest that is expected."""
 
 from __future__ import annotations
 

@@ -184,7 +184,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     delay: Delay | None
     """The time until a guest's work comes back to it in an aggregate."""
     speedup: float | None
-    """What so many guests with that delay are worth in a run of this length, if they train a small model."""
+    """The speedup of a small model with this number of guests, this delay and this length of run."""
     inputs: tuple[Input, ...]
 
 

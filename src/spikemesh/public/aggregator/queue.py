@@ -373,7 +373,7 @@ class GuestQueue:
 
 
 class _Spool:
-    """A temporary file with room for the deltas of one cohort. Only the ranges that were written take disk space."""
+    """A temporary file for the deltas of one cohort. Only the ranges that were written take disk space."""
 
     def __init__(self, max_delta_bytes: int, context: NodeContext) -> None:
         self._max_delta_bytes = max_delta_bytes
