@@ -308,6 +308,14 @@ def test_no_failing_key_is_believed_beside_one_that_passes() -> None:
     assert audits.close({0: IDLE, 1: HONEST}) == {1: 100}
 
 
+def test_lenient_audits_count_a_short_round_for_a_key_that_has_proven_less() -> None:
+    audits = Audits()
+    audits.is_lenient = True
+    assert audits.close({0: Work(1)}) == {0: 1}
+    assert audits.close({0: Work(SHORT_ROUND_STEPS, is_real=False)}) == {0: SHORT_ROUND_STEPS}
+    assert audits.close({0: Work(1000, is_real=False)}) == {0: SHORT_ROUND_STEPS + 1}
+
+
 def test_lenient_audits_count_only_what_a_key_has_proven_before() -> None:
     audits = Audits()
     audits.is_lenient = True

@@ -93,8 +93,8 @@ class Auditor:
             audits: What `draw` has returned for this cohort.
             theta: The merged weights [A].
             time: The aggregator's time in rounds.
-            is_lenient: Whether an established key that fails still counts for the speed that it has proven before. If
-                nobody would count otherwise, a new key that fails is then believed for a short round.
+            is_lenient: Whether an established key that fails still counts for the speed that it has proven before, and
+                at least for a short round. If nobody would count otherwise, so does a new key that fails.
         """
         has_passed = {key: audit(theta) for key, audit in audits.prepared.items()}
         # At some initial weights, such as an output layer of zeros, no audit can pass until the model has moved.
@@ -107,11 +107,15 @@ class Auditor:
             proof = self._advance(proof, submitted)
             rejection = Rejection.UNPROVEN if claim else Rejection.COPY
             if key in has_passed:
+                short_claim = min(claim, SHORT_ROUND_STEPS * self._model.step_tokens)
                 if has_passed[key]:
                     proof = proof.after_pass(claim, audits.chances[key], time)
                 elif is_stuck:
-                    proof = proof.after_pass(min(claim, SHORT_ROUND_STEPS * self._model.step_tokens), 1.0, time)
-                elif not (is_lenient and proof.is_established):
+                    proof = proof.after_pass(short_claim, 1.0, time)
+                elif is_lenient and proof.is_established:
+                    # A guest that has joined late in a round may have proven only a single step.
+                    proof = dataclasses.replace(proof, speed=max(proof.speed, short_claim))
+                else:
                     rejection = Rejection.FAILED_AUDIT
                     proof = proof.after_failure()
             elif key in audits.chances:  # The audit stays due, so that an outage does not extend anybody's proof.
