@@ -94,7 +94,8 @@ class DeviceSharing:
 
         has_slowed_down = self._pace.take_slowdown()
         if has_slowed_down:  # Memory that has spilled counts as ours, and would hide that the card is full.
-            room.empty_cache()
+            # `room.empty_cache` would also run the garbage collector, which is too slow to repeat at each slowdown.
+            torch.accelerator.empty_cache()
             self._measured_at_s = -math.inf
         if (idle := self.options.idle) is not None:
             idle.hold_still_if_due(self._hold_still, is_urgent=has_slowed_down)
