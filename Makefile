@@ -104,9 +104,9 @@ test: $(VENV)/test-packages
 	$(BIN)/pytest -m 'not long' -n $(WORKERS) --dist loadfile $(ARGS)
 
 # All other tests: those that are slow, or that need processes, sockets, a browser or a compiler.
-# Uses one more process than cores, because many of them wait for the network.
+# Uses over twice as many processes as cores, because many of them wait for the network or the disk.
 test-long: develop
-	$(BIN)/pytest -m long -n $$(($(WORKERS) + 1)) --dist worksteal $(ARGS)
+	$(BIN)/pytest -m long -n $$((2 * $(WORKERS) + 1)) --dist worksteal $(ARGS)
 
 # Runs the tests that repeat random faults at their full size, which CI has no time for.
 test-thorough: develop

@@ -16,6 +16,7 @@ import pytest
 import torch
 
 from spikemesh.diloco.outer.layout import ParameterVector
+from spikemesh.diloco.outer.step import Floats
 from spikemesh.errors import GpuLost
 from spikemesh.lm.assigned.text import Window
 from spikemesh.lm.presets import Preset, load_preset
@@ -32,6 +33,7 @@ from spikemesh.lm.train.memory import (
     estimate_training_bytes,
 )
 from spikemesh.lm.train.screening import Screener
+from spikemesh.models.transformers.source import load_model_preset
 from spikemesh.notices import Code, Notice
 from spikemesh.run import gpu_claims
 from spikemesh.run.config.node_config import NodeConfig
@@ -41,12 +43,14 @@ from testbed.cuda.card import (
     CONTEXT_BYTES,
     GTX_1060,
     GTX_1660,
+    MODELS,
     RTX_3060_TI,
     RTX_5070,
     T4,
     Model,
 )
 from tests.devices.support import ALL_PARTS, card, process, use_card  # noqa: F401 - a fixture
+from tests.models.transformers.tiny import save_model
 
 TEXT = np.frombuffer(b"the quick brown fox jumps over the lazy dog\n" * 200, np.uint8)
 PRESET = load_preset("tiny", ALL_PARTS)
@@ -63,6 +67,16 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     monkeypatch.setattr(sharing, "time", clock)
     monkeypatch.setattr(fallback, "time", clock)
     return clock
+
+
+@pytest.fixture(scope="module")
+def llama(tmp_path_factory: pytest.TempPathFactory) -> tuple[Preset, Floats]:
+    """A tiny model of transformers, and its weights."""
+    folder = tmp_path_factory.mktemp("llama")
+    save_model(folder, "llama")
+    overrides = {"train.batch_size": 2, "train.seq_len": 16, "train.warmup_steps": 1, "train.learning_rate": 0.01}
+    preset = load_model_preset(str(folder), None, overrides)
+    return preset, make_reference_weights(preset.family)
 
 
 def make_trainer(preset: Preset = PRESET, plan: DevicePlan = PLAN, **options: Any) -> Trainer:
@@ -128,6 +142,20 @@ def test_pause_frees_the_card_and_changes_no_bit(
         return [*results, ParameterVector(trainer.model)[:].tobytes()]
 
     assert train(pauses=True) == train(pauses=False)
+
+
+@pytest.mark.parametrize("model", MODELS, ids=lambda model: model.name)
+def test_llama_learns_on_each_card_across_a_pause(model: Model, llama: tuple[Preset, Floats]) -> None:
+    card.become(model)
+    preset, theta = llama
+    plan = plan_training(preset.family, preset.train, device="cuda")
+    trainer = Trainer(*preset, theta, TEXT, seed=0, held_out=TEXT, plan=plan)
+    first_loss = trainer.learner.measure_loss(theta)
+    trainer.train(5, progress=0.0)
+    trainer.sharing.park()
+    assert process.reserved_bytes == 0
+    trainer.train(5, progress=0.0)
+    assert trainer.learner.measure_loss(ParameterVector(trainer.model)[:]) < 0.95 * first_loss
 
 
 @pytest.mark.parametrize("is_windows", [False, True])

@@ -26,11 +26,16 @@ from testbed.cuda.card import GTX_1060, GTX_1660, MODELS, RTX_3060_TI, RTX_5070,
 from testbed.volunteers import public_run
 from testbed.volunteers.public_run import read_statistics
 from tests.models.transformers.tiny import make_text, save_model
+from tests.thorough import IS_THOROUGH
 
 pytestmark = pytest.mark.long
 
 OPTIONS = ["--bind", "127.0.0.1:0", "--threads", "1", "--device", "cuda"]
 """A model this small would stay on the CPU by default."""
+MAX_LOAD = "--max-load=25"
+"""Five guests that train without rest would leave no CPU for the nodes that restart."""
+KINDS = ["1b", "llama"] if IS_THOROUGH else ["1b"]
+"""The scene does not depend on the family. `sharing_cases.py` trains a Llama on each card, without nodes."""
 SHORT_ROUNDS = {"train.batch_size": 2, "train.seq_len": 16, "train.warmup_steps": 8, "outer.round_s": 2.0}
 NARROW_1B = {
     "model.vocab_size": 300,
@@ -93,7 +98,7 @@ class Scene:
         cards[GTX_1660].state.can_spill = True
         self.aggregator = Pc.create(folder / "organizer", cards[RTX_3060_TI], "--no-train")
         self.guests: dict[Model, Pc] = {
-            model: Pc.create(folder / f"guest{index}", cards[model], f"--data={folder / 'text.txt'}")
+            model: Pc.create(folder / f"guest{index}", cards[model], f"--data={folder / 'text.txt'}", MAX_LOAD)
             for index, model in enumerate(MODELS)
         }
         self.swarm = LocalSwarm([pc.node for pc in (*self.guests.values(), self.aggregator)])
@@ -128,7 +133,7 @@ def create_run(kind: str, folder: Path) -> spikemesh.Run:
     return spikemesh.create(folder / "organizer", model=folder / "llama", overrides=overrides, **options)
 
 
-@pytest.mark.parametrize("kind", ["1b", "llama"])
+@pytest.mark.parametrize("kind", KINDS)
 def test_run_outlasts_games_resets_and_a_sleeping_organizer(kind: str, tmp_path: Path) -> None:
     run = create_run(kind, tmp_path)
     initial_loss = spikemesh.evaluate(run, tmp_path / "text.txt").bits_per_byte

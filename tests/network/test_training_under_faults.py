@@ -54,7 +54,7 @@ def create_long_run(folder: Path) -> None:
     overrides = {
         "train.budget_tokens": 10**12,
         "train.warmup_steps": 1,
-        "train.inner_steps": 25,
+        "train.inner_steps": 10,
         "train.learning_rate": 0.003,
     }
     create_run(run, data=folder / "text", name="script", preset=load_preset("tiny", overrides), seed=0)
