@@ -9,7 +9,7 @@ The organizer raises the budget and lowers the learning rate.
 One AdamW worker then trains until it reaches the swarm's test loss. The validation split chooses its settings.
 
     short   Train `nano` on 2 million tokens.
-    long    Train `storybook` on 8 million tokens, like the shipped model.
+    long    Train it on 8 million tokens, for which the guests need some 300 rounds. `plan` asks for at least 200.
 
 The first rehearsal also builds the wheels and installs them seven times, which takes 15 minutes and 15 GB in
 build/rehearsal. The logs, the page and the exported models stay in build/rehearsal/VERSION. It needs root, iproute2,
@@ -44,7 +44,8 @@ from spikemesh.utils.system.process import treat_termination_as_interrupt
 from testbed.network.lab import find_missing_requirement
 
 CACHE = ROOT / "build" / "rehearsal"
-VERSIONS = {"short": ("nano", 2_000_000), "long": ("storybook", 8_000_000)}
+PRESET = "nano"
+TOKENS_BY_VERSION = {"short": 2_000_000, "long": 8_000_000}
 MIN_USED_SHARE = 0.95
 MIN_EFFICIENCY = 0.6
 
@@ -123,7 +124,7 @@ def report_speedup(report: Report, guests: Result, lone_tokens: float) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("version", nargs="?", choices=VERSIONS, default="short")
+    parser.add_argument("version", nargs="?", choices=TOKENS_BY_VERSION, default="short")
     parser.add_argument("--stories", type=Path, default=Path("build/data/tinystories"), help="default: %(default)s")
     parser.add_argument("--no-install", action="store_true", help="let all nodes use this clone, and none use Wine")
     add_rerun_option(parser)
@@ -138,13 +139,13 @@ def main() -> int:
         parser.error(str(error))
     treat_termination_as_interrupt()  # The emulated network and its processes are then removed.
 
-    preset, num_tokens = VERSIONS[arguments.version]
-    plan = Plan(preset=preset, num_tokens=num_tokens, stories=arguments.stories.resolve())
+    num_tokens = TOKENS_BY_VERSION[arguments.version]
+    plan = Plan(preset=PRESET, num_tokens=num_tokens, stories=arguments.stories.resolve())
     output = CACHE / arguments.version
     installs = not arguments.no_install
-    inputs = {"preset": preset, "num_tokens": num_tokens, "installs": installs, "num_flood_keys": NUM_FLOOD_KEYS}
+    inputs = {"preset": PRESET, "num_tokens": num_tokens, "installs": installs, "num_flood_keys": NUM_FLOOD_KEYS}
     play_once = partial(play, plan, output, installs=installs)
-    result = load_or_measure("rehearsal", f"{preset}.swarm", inputs, play_once, rerun=arguments.rerun)
+    result = load_or_measure("rehearsal", f"swarm.{arguments.version}", inputs, play_once, rerun=arguments.rerun)
     report_run(report, result)
     swarm_tokens = report_work(report, result["guests"])
 
