@@ -4,10 +4,10 @@
     device_10b  The same for `10b` at 1 x 512 tokens.
     1b          A volunteer trains three rounds and is killed once, a second node follows, and its model is exported.
     10b         The same with `10b`.
-    swarm       Two volunteers of `1b`, one of them killed, and a late peer that does not train, against `nano`.
 
-The last three need Linux, the Debian package `anarchism`, and up to 20 GB of memory and 45 GB of disk. No part runs on
-a GPU: use `spikemesh doctor --bench` for that. With `--preset`, a smaller model can check that the benchmark works.
+The last two are private runs, and `readme_example` trains both presets in a public one. They need Linux, the Debian
+package `anarchism`, and up to 20 GB of memory and 45 GB of disk. No part runs on a GPU: use `spikemesh doctor --bench`
+for that. With `--preset`, a smaller model can check that the benchmark works.
 """
 
 from __future__ import annotations
@@ -18,14 +18,11 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.common.report import Report, run_parts
-from benchmarks.model.support.billion_swarm import measure_swarm
 from benchmarks.model.support.billion_worker import Experiment
 from benchmarks.model.support.processes import report_estimate
-from spikemesh.lm.plan.size import estimate_size
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.train import DevicePlan
 from spikemesh.lm.train.memory import estimate_device_bytes
-from spikemesh.utils.files.capacity import check_space
 from testbed.memory_counter import count_peak_bytes
 
 
@@ -51,24 +48,15 @@ def run_worker(report: Report, preset: str, weight_formats: list[str]) -> None:
         experiment.measure_loss(files["int4"])
 
 
-def run_swarm(report: Report) -> None:
-    preset = report.arguments.preset or "1b"
-    with tempfile.TemporaryDirectory(prefix="billion-") as root:
-        check_space(Path(root), 4 * estimate_size(load_preset(preset)).folder_bytes)
-        measure_swarm(report, Path(root), preset, report.arguments.rounds)
-
-
 PARTS = {
     "device": partial(run_device, preset="1b", micro_batch=8),
     "device_10b": partial(run_device, preset="10b", micro_batch=1),
     "1b": partial(run_worker, preset="1b", weight_formats=["float", "int8", "int4"]),
     "10b": partial(run_worker, preset="10b", weight_formats=["int4"]),
-    "swarm": run_swarm,
 }
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--preset", help="a preset to use instead of both 1b and 10b")
-    parser.add_argument("--rounds", type=int, default=6, help="the swarm's budget, per volunteer (default: 6)")
     return run_parts(__file__, parser, PARTS)
