@@ -1,7 +1,8 @@
 """Run the README's example with its very commands, and compare what it costs with what `plan` says.
 
     plan  Plan the example. It must have a slot for each of 50 guests, last for days and need at most one epoch.
-    1b    One aggregator and two guests train it for ten rounds, and one guest is killed. This takes 70 minutes.
+    1b    One aggregator and two guests train it for ten rounds, and one guest is killed. This takes 90 minutes.
+          Pass `--set train.batch_size=8` on two cores, where a step of the preset's 64 sequences fills a whole round.
     10b   A guest of the same run with `10b` takes three steps.
 
 All nodes are real processes on this machine's CPU. A loopback server stands in for the Hub, with files of the real
@@ -45,7 +46,8 @@ from benchmarks.swarm.readme_example_parts.play import (
     remove_homes,
 )
 from spikemesh.lm.plan.planner import RunPlan
-from spikemesh.lm.presets import load_preset, parse_overrides
+from spikemesh.lm.plan.size import estimate_footprint
+from spikemesh.lm.presets import Preset, load_preset, parse_overrides
 from spikemesh.lm.train.device import plan_screening
 from spikemesh.lm.train.memory import estimate_screening_bytes, find_card_gb
 from spikemesh.run.costs.usage import DAY_S
@@ -158,7 +160,7 @@ def run_plan(report: Report) -> None:
     organizer_bytes = DAY_S * (aggregator.download_bytes_per_s + aggregator.upload_bytes_per_s)
     report.record("organizer.card", find_card_gb(aggregator.device_bytes), "GB", note="the smallest graphics card")
     report.record("organizer.memory", aggregator.host_bytes, "bytes", note="with a GPU")
-    report.record("organizer.disk", plan.follower_disk_bytes + aggregator.scratch_bytes, "bytes", note="")
+    report.record("organizer.disk", plan.aggregator_disk_bytes, "bytes", note="")
     report.record("organizer.traffic", organizer_bytes, "bytes", note=traffic_note)
     report.record("organizer.download", DAY_S * aggregator.download_bytes_per_s, "bytes", note="per day")
     report.record("organizer.upload", DAY_S * aggregator.upload_bytes_per_s, "bytes", note="per day")
@@ -179,11 +181,13 @@ def run_example(report: Report) -> None:
     report_shortened(report, f"two guests train on the CPU, and are stopped after {num_rounds} rounds")
     report_training(report, raw)
 
-    # Plan a run that has as many guests and rounds as the measured one.
-    two_guests = example.with_option("--guests", len(GUESTS))
-    budget_tokens = num_rounds * len(GUESTS) * make_plan(report, two_guests).round_tokens
-    plan = make_plan(report, two_guests.with_option("--tokens", budget_tokens))
-    report_memory_and_disk(report, raw, plan, example)
+    # Plan a run with as many guests and rounds. With so small a budget, an update counts for one round of the preset.
+    preset = load_preset(example.get_option("--preset"), parse_overrides(example.assignments))
+    budget_tokens = num_rounds * len(GUESTS) * preset.train.round_tokens
+    plan = make_plan(report, example.with_option("--guests", len(GUESTS)).with_option("--tokens", budget_tokens))
+    assert plan.num_rounds == num_rounds
+    report_memory(report, raw, plan, preset)
+    report_disk(report, raw, plan, preset)
     report_traffic(report, raw, plan)
     clean_up(report, "1b")
 
@@ -220,22 +224,31 @@ def report_training(report: Report, raw: dict[str, Any]) -> None:
     report.at_most("loss.last", raw["loss"], "bits per byte", target=round(first_loss - 0.01, 3), note="validation set")
 
 
-def report_memory_and_disk(report: Report, raw: dict[str, Any], plan: RunPlan, example: Example) -> None:
+def report_memory(report: Report, raw: dict[str, Any], plan: RunPlan, preset: Preset) -> None:
     memory = raw["peak_memory"]
     compare(report, "guest.memory", max(memory[name] for name in GUESTS), plan.size.train_bytes, "peak private memory")
-    family, train, _ = load_preset(example.get_option("--preset"), parse_overrides(example.assignments))
+    family, train, _ = preset
     on_cpu = plan_screening(family, train, device="cpu", precision="auto", is_training=False)
     estimate = plan.aggregator.host_bytes + estimate_screening_bytes(family, train, on_cpu)
     note = f"peak private memory. `plan` assumes a GPU, so the estimate adds the node's own for screening on {on_cpu}"
     compare(report, "aggregator.memory", memory["organizer"], estimate, note)
     compare(report, "newcomer.memory", memory["newcomer"], plan.size.follower_bytes, "peak private memory; no training")
 
+
+def report_disk(report: Report, raw: dict[str, Any], plan: RunPlan, preset: Preset) -> None:
+    """Compare the folders with the plan, without the second copies that only a longer run has.
+
+    A node has two sealed sums while it replaces one, and two training states while it saves the second. Ten rounds
+    have only one large seal, and a guest saves its state only when it stops. `billion` measures both replacements.
+    """
     disk = raw["peak_disk"]
-    note = "peak, without restore points and the dataset's cache"
-    estimate = plan.disk_bytes - plan.restore_bytes - plan.cache_bytes
-    compare(report, "guest.disk", max(disk[name] for name in GUESTS), estimate, note)
-    estimate = plan.follower_disk_bytes + plan.aggregator.scratch_bytes - plan.restore_bytes
+    footprint = estimate_footprint(preset).as_aggregate(num_aggregators=1)
+    sum_bytes = footprint.estimate_snapshot_bytes(plan.num_rounds)
+    note = "peak, without restore points and the dataset's cache. The estimate omits the second sealed sum"
+    estimate = plan.aggregator_disk_bytes - plan.restore_bytes - sum_bytes
     compare(report, "aggregator.disk", disk["organizer"], estimate, note)
+    estimate = plan.disk_bytes - plan.restore_bytes - plan.cache_bytes - sum_bytes - footprint.state_bytes
+    compare(report, "guest.disk", max(disk[name] for name in GUESTS), estimate, f"{note} and training state")
     for name, num_bytes in raw["slow_folders"].items():
         report.record(f"guest.{name}", num_bytes, "bytes", note="at the end. It grows in a longer or faster run")
 

@@ -20,10 +20,10 @@ from spikemesh.lm.registry import load_family_file
 from spikemesh.lm.train.config import DevicePlan
 from spikemesh.lm.train.evaluation import score_documents
 from spikemesh.lm.train.modules import seeded
-from spikemesh.lm.train.ngram_baseline import bigram_loss
 from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep
 from testbed.hang import HANG_S
 from tests.lm.families.conftest import EXAMPLE, write_source
+from tests.lm.train.bigram_baseline import bigram_loss
 
 pytestmark = pytest.mark.long
 

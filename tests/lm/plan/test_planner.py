@@ -16,6 +16,7 @@ from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.plan.aggregator import estimate_aggregation_memory_bytes, estimate_host_s
 from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
+from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.plan.speedups import LATE_DELAY, LATE_SPEEDUPS, MEASURED_DELAY, MEASURED_SPEEDUPS, estimate_speedup
 from spikemesh.lm.plan.usage import estimate_usage
 from spikemesh.lm.presets import load_preset
@@ -26,7 +27,13 @@ from spikemesh.run.config.link import FAST_LINK, HOME_LINK, Link
 from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.run.costs.capacity import FOLLOWER_PROCESS_BYTES, estimate_aggregator_sum_bytes
 from spikemesh.swarm.codec import max_delta_bytes
-from spikemesh.swarm.crdt.aggregates import PROTOCOL_OVERHEAD, compute_default_round_s
+from spikemesh.swarm.crdt.aggregates import (
+    DAYS_PER_MONTH,
+    GOSSIP_BYTES_PER_MONTH,
+    GUEST_BYTES_PER_MONTH,
+    PROTOCOL_OVERHEAD,
+    compute_default_round_s,
+)
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS
 from spikemesh.ui.cli.commands.plan import GUEST_MBIT
@@ -183,11 +190,13 @@ def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:
     assert run("plan", "--mbit", "nan")[0] == run("plan", "--mbit", "0")[0] == 2
 
 
-def test_a_guests_traffic_does_not_grow_with_the_swarm() -> None:
+def test_a_guests_traffic_stays_within_its_limit_in_any_swarm() -> None:
     few = plan(is_public=True, num_workers=3, num_aggregators=3)
     huge = plan(is_public=True, num_workers=2000, num_aggregators=32)
     daily_bytes = [result.timing.download_bytes_per_day + result.timing.upload_bytes_per_day for result in (few, huge)]
-    assert daily_bytes[0] == pytest.approx(daily_bytes[1])
+    limit_bytes = (GUEST_BYTES_PER_MONTH - GOSSIP_BYTES_PER_MONTH) / DAYS_PER_MONTH
+    assert daily_bytes[0] < daily_bytes[1] <= limit_bytes
+    assert daily_bytes[1] == pytest.approx(limit_bytes, rel=0.01)
     assert plan(is_public=True, mbit=0.5).timing.join_s == math.inf
 
 
@@ -307,6 +316,23 @@ def test_the_plan_of_one_pc_matches_the_simulator() -> None:
     assert 86_400 * aggregator.download_bytes_per_s / 1e9 == pytest.approx(measured["1b_50.download"], rel=0.15)
     assert 86_400 * aggregator.upload_bytes_per_s / 1e9 == pytest.approx(measured["1b_50.upload"], rel=0.15)
     assert 86_400 * aggregator.relay_bytes_per_s / 1e9 == pytest.approx(measured["1b_50.relay"], rel=0.15)
+
+
+def test_the_plan_of_a_small_run_matches_the_real_processes() -> None:
+    measured = read_results("readme_example.1b")
+    budget_tokens = 2 * round(measured["rounds"]) * load_preset("1b").train.round_tokens
+    result = plan("1b", {"train.budget_tokens": budget_tokens}, is_public=True, num_workers=2, link=HOME_LINK)
+    aggregator = result.aggregator
+    # The measured run never held two large sealed sums at once.
+    sum_bytes = estimate_footprint(load_preset("1b")).as_aggregate(1).estimate_snapshot_bytes(result.num_rounds)
+    estimates = {
+        "guest.upload": result.upload_bytes,
+        "aggregator.upload": aggregator.round_s * aggregator.upload_bytes_per_s,
+        "aggregator.disk": result.aggregator_disk_bytes - sum_bytes,
+        "newcomer.memory": result.size.follower_bytes,
+        "join": result.join_bytes,
+    }
+    assert estimates == pytest.approx({name: measured[name] for name in estimates}, rel=0.25)
 
 
 def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warnings(run: Run) -> None:

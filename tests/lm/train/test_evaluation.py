@@ -10,8 +10,9 @@ import torch
 
 from spikemesh.lm.data import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import Bytes, ConcatenatedText
-from spikemesh.lm.train import bigram_loss, evaluate_loss, held_out_loss
+from spikemesh.lm.train import evaluate_loss, held_out_loss
 from spikemesh.models.spiking.model import SpikingLM, initialize
+from tests.lm.train.bigram_baseline import bigram_loss
 from tests.lm.train.reference import on_device
 from tests.models.spiking.model.conftest import FULL_CONFIG
 

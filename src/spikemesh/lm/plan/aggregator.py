@@ -24,7 +24,7 @@ from spikemesh.lm.train.memory import (
     make_smallest_plan,
 )
 from spikemesh.public.aggregator.disk import estimate_scratch_bytes
-from spikemesh.public.aggregator.traffic import ROUNDS_PER_AUDIT, AggregatorTraffic
+from spikemesh.public.aggregator.traffic import ROUNDS_PER_AUDIT, SERVED_COPIES, AggregatorTraffic
 from spikemesh.public.fragments import split_model
 from spikemesh.public.limits import CLOSING_SHARE
 from spikemesh.public.signs import Selection
@@ -84,7 +84,7 @@ class AggregatorPlan(msgspec.Struct, frozen=True, kw_only=True):
         relay_bytes_per_s: What a relay receives, and sends again, for the whole run.
         device_bytes: Its memory on a GPU, for one sequence at a time in half precision.
         host_bytes: Its main memory while it also scores the validation set, without the GPU's libraries.
-        scratch_bytes: The disk space that it needs besides that of any node which does not train.
+        scratch_bytes: The disk space for the updates that arrive early.
     """
 
     num_aggregators: int
@@ -162,7 +162,10 @@ def plan_aggregator(
     loads = traffic.compute_loads(link, cohort_updates)
     interval_s = round_s * max(1.0, *loads.values())
 
-    download_bytes, upload_bytes = traffic.estimate_bytes(cohort_updates)
+    aggregate_bytes = footprint.as_aggregate(num_aggregators).update_bytes
+    num_receivers = cohort_updates + num_aggregators - 1
+    upload_bytes = (1 + PROTOCOL_OVERHEAD) * estimate_served_copies(num_receivers) * aggregate_bytes
+    download_bytes = traffic.estimate_bytes(cohort_updates).download_bytes
     guest_bytes = estimate_guest_traffic(num_parameters, num_aggregators).download_bytes
     audits_bytes = traffic.estimate_audits_bytes(cohort_updates)  # These come from the dataset's host.
     run_bytes = num_taken_slots * guest_bytes + num_aggregators * (download_bytes - audits_bytes)
@@ -175,7 +178,7 @@ def plan_aggregator(
         is_stretched=round_s > set_round_s,
         num_fragments=count_fragments(preset),
         cohort_updates=cohort_updates,
-        aggregate_bytes=footprint.as_aggregate(num_aggregators).update_bytes,
+        aggregate_bytes=aggregate_bytes,
         loads=loads,
         time_share=(screening_s + audits_s) / interval_s,
         num_audits=cohort_updates / ROUNDS_PER_AUDIT if audit else 0.0,
@@ -188,6 +191,15 @@ def plan_aggregator(
         host_bytes=estimate_aggregator_host_bytes(preset, cohort_updates),
         scratch_bytes=estimate_scratch_bytes(num_parameters, cohort_updates),
     )
+
+
+def estimate_served_copies(num_receivers: int) -> float:
+    """Estimate how many copies of an aggregate its aggregator uploads on average. The receivers relay the others.
+
+    The n-th receiver can ask n nodes for it, of which the aggregator is one. Slots are counted with the upper limit.
+    """
+    num_copies = sum(1 / num_holders for num_holders in range(1, num_receivers + 1))
+    return min(num_copies, SERVED_COPIES)
 
 
 def count_fragments(preset: Preset) -> int:

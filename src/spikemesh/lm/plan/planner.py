@@ -29,7 +29,7 @@ from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.lm.assigned.costs import estimate_assigned_text
 from spikemesh.lm.assigned.depths import limit_tokens_by_model
 from spikemesh.lm.data.estimate import DatasetEstimate
-from spikemesh.lm.plan.aggregator import AggregatorPlan, count_fragments, plan_aggregator
+from spikemesh.lm.plan.aggregator import AggregatorPlan, count_fragments, estimate_served_copies, plan_aggregator
 from spikemesh.lm.plan.audits import AuditCosts, estimate_audit
 from spikemesh.lm.plan.default_round import choose_min_round_s
 from spikemesh.lm.plan.delay import GUEST_S_PER_PARAMETER, Delay, estimate_delay
@@ -51,6 +51,7 @@ from spikemesh.run.costs.usage import DAY_S
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.crdt.aggregates import (
     PROTOCOL_OVERHEAD,
+    RELAYED_COPIES,
     UNPACED_HISTORY_BYTES,
     compute_default_round_s,
     compute_paced_round_s,
@@ -159,10 +160,12 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The peak size of a worker's folder, with the history, the stored updates, the restore points and the cache."""
     follower_disk_bytes: int
     """The same for a node that does not train."""
+    aggregator_disk_bytes: int | None
+    """The same for an aggregator of a public run."""
     restore_bytes: int
-    """The part of both that a full set of restore points takes."""
+    """The part of each that a full set of restore points takes."""
     history_bytes: int
-    """The part of both that the history takes at the end of the run."""
+    """The part of each that the history takes at the end of the run."""
     update_bytes: int
     """The size of a worker's update."""
     traffic_bytes: int
@@ -282,9 +285,10 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     if aggregator is not None and history_bytes > UNPACED_HISTORY_BYTES:
         paced_round_s = compute_paced_round_s(round_bytes / aggregator.num_aggregators)
 
-    # Besides the initial weights, a new node needs the history, its sum, and each of the unsealed updates.
-    unsealed_bytes = min(published.estimate_tail_bytes(), round(num_published * published.update_bytes))
-    backlog_bytes = history_bytes + published.estimate_snapshot_bytes(num_published) + unsealed_bytes
+    # Besides the initial weights and the history, a new node downloads all updates, or their sum and the unsealed ones.
+    all_updates_bytes = round(num_published * published.update_bytes)
+    sum_and_tail_bytes = published.estimate_snapshot_bytes(num_published) + published.estimate_tail_bytes()
+    backlog_bytes = history_bytes + min(all_updates_bytes, sum_and_tail_bytes)
 
     timing = _estimate_timing(
         scenario,
@@ -313,11 +317,17 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     cache_bytes = 0 if dataset is None else dataset.cache_bytes
     follower = replace(published, state_bytes=None)
     other_bytes = restore_bytes + history_bytes
+    follower_disk_bytes = follower.estimate_folder_bytes(num_published, keep_gb=keep_gb) + other_bytes
+    aggregator_disk_bytes = None
+    if aggregator is not None:
+        resident_bytes = follower.estimate_resident_sums_bytes(num_published)
+        aggregator_disk_bytes = follower_disk_bytes + aggregator.scratch_bytes - resident_bytes
     return RunPlan(
         scenario=scenario,
         size=size,
         disk_bytes=published.estimate_folder_bytes(num_published, keep_gb=keep_gb) + other_bytes + cache_bytes,
-        follower_disk_bytes=follower.estimate_folder_bytes(num_published, keep_gb=keep_gb) + other_bytes,
+        follower_disk_bytes=follower_disk_bytes,
+        aggregator_disk_bytes=aggregator_disk_bytes,
         restore_bytes=restore_bytes,
         history_bytes=history_bytes,
         update_bytes=update_bytes,
@@ -376,12 +386,16 @@ def _plan_guest_round(preset: Preset, aggregator: AggregatorPlan, *, num_guests:
         max_audited_tokens=limit_tokens_by_model(preset.family, preset.train),
     )
     num_tokens = min(possible_tokens, max_tokens)
+    # Guests need not relay the copies that an aggregator uploads itself. In a small run, those are most of them.
+    traffic = estimate_guest_traffic(aggregate.num_parameters, aggregator.num_aggregators)
+    served_share = estimate_served_copies(num_guests) / num_guests
+    upload_bytes = traffic.upload_bytes - served_share * RELAYED_COPIES * traffic.download_bytes
     return _Round(
         num_tokens,
         aggregate,
         num_published=num_aggregates,
         num_received=num_aggregates,
-        upload_bytes=estimate_guest_traffic(aggregate.num_parameters, aggregator.num_aggregators).upload_bytes,
+        upload_bytes=upload_bytes,
         fixed_s=aggregator.slowdown * aggregator.round_s,
         is_capped=num_tokens < possible_tokens,
     )

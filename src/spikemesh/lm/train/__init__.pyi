@@ -1,7 +1,6 @@
 from .config import DevicePlan, ParamGroup, TrainConfig
 from .device import plan_training
 from .evaluation import EVAL_BYTES, evaluate_loss, held_out_loss
-from .ngram_baseline import bigram_loss
 from .step import Batch, DeviceModel, TrainingStep
 from .trainer import Trainer, stream_batches
 
@@ -14,7 +13,6 @@ __all__ = [
     "TrainConfig",
     "Trainer",
     "TrainingStep",
-    "bigram_loss",
     "evaluate_loss",
     "held_out_loss",
     "plan_training",

@@ -10,7 +10,7 @@ The history comes on top. It is the only part that grows without end (see `swarm
 
 `check_new_run` and `check_join` compare that with the free space before a node starts. What training itself needs
 depends on the model, so the caller passes those sizes. The coefficients are compared with real processes by
-`python -m benchmarks billion`.
+the benchmarks `billion` and `readme_example`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction, estimate
 from spikemesh.swarm.ledger.chunks import count_resident_chunks
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
-from spikemesh.utils.coordinates import CHUNK_COORDINATES
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, count_chunks
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
@@ -63,8 +63,11 @@ DOWNLOAD_COPIES = 3
 FOLLOWER_PROCESS_BYTES = 80_000_000
 """The memory of a node that does not train, with no model."""
 HOST_BYTES_PER_PARAMETER = 22
-MAX_HOST_BYTES = 220_000_000
-"""The memory for merging and publishing updates stops growing here, because the accumulator is then kept on disk."""
+MAX_HOST_BYTES = 320_000_000
+"""The memory for merging and publishing updates stops growing here, because the accumulator is then kept on disk.
+
+The peak is that of a newcomer which catches up.
+"""
 MIRROR_COPIES = 2
 """A member with a GPU has two copies in main memory: the weights being published, and the changes that it lacks."""
 ANSWER_PROCESS_BYTES = 600_000_000
@@ -129,6 +132,13 @@ class Footprint:
         budget = Budget(round(restore_gb * 1e9), compute_max_sum_bytes(self.num_parameters))
         records_bytes = min(RECORD_BYTES * num_updates, budget.max_records_bytes)
         return round(budget.max_points * (self.estimate_snapshot_bytes(num_updates) + records_bytes))
+
+    def estimate_resident_sums_bytes(self, num_updates: float) -> int:
+        """Estimate the part of `estimate_folder_bytes` that an aggregator saves, by keeping its sums in memory."""
+        num_live_chunks = LIVE_COPIES * count_chunks(self.num_parameters)
+        num_resident_chunks = count_resident_chunks(self.num_parameters, is_aggregator=True)
+        resident_share = min(1.0, num_resident_chunks / num_live_chunks)
+        return round(resident_share * LIVE_COPIES * self.estimate_snapshot_bytes(num_updates))
 
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
         """Estimate the peak size of the node's folder, without restore points. Updates count only with `keep_gb`."""

@@ -140,7 +140,8 @@ def iter_aggregator_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "device memory", f"{device_memory} on a GPU, one sequence at a time in half precision"
     yield "  smallest card", f"{find_card_gb(aggregator.device_bytes)} GB"
     yield "host memory", f"{format_bytes(aggregator.host_bytes)} with a GPU"
-    disk = format_bytes(plan.follower_disk_bytes + aggregator.scratch_bytes)
+    assert plan.aggregator_disk_bytes is not None
+    disk = format_bytes(plan.aggregator_disk_bytes)
     yield "disk", f"{disk}, of which up to {format_bytes(aggregator.scratch_bytes)} for updates that arrive early"
 
 

@@ -1,4 +1,4 @@
-"""A byte bigram baseline, which any trained model should beat. The benchmarks report it.
+"""A byte bigram baseline, which any trained model should beat.
 
 It uses additive (Lidstone) smoothing. It is fitted on the training text and evaluated on the held-out text.
 """
