@@ -25,7 +25,6 @@ from tests.support.budget import TINY_ROUND, TINY_STEP
 pytestmark = pytest.mark.long
 
 NOTEBOOKS = Path(__file__).parent.parent / "notebooks"
-NUM_ROUNDS = 40
 
 
 @pytest.fixture(autouse=True)
@@ -104,9 +103,8 @@ def test_joining_notebook_loses_no_published_update(tmp_path: Path, monkeypatch:
     bucket = tmp_path / "bucket"
     disk = tmp_path / "disk"
     overrides = {"train.inner_steps": 16}
-    admin = spikemesh.create(
-        tmp_path / "admin", preset="tiny", tokens=NUM_ROUNDS * 16 * TINY_STEP, overrides=overrides, buckets=[bucket]
-    )
+    # The budget must not run out before the last signal, however late that comes.
+    admin = spikemesh.create(tmp_path / "admin", preset="tiny", tokens="1B", overrides=overrides, buckets=[bucket])
     ticket = admin.invite("ada")
     monkeypatch.setenv("SPIKEMESH_TICKET", ticket)
     clients = [make_client("join.ipynb", tmp_path, FOLDER=str(disk), BUCKETS=[str(bucket)]) for _ in range(4)]
@@ -118,10 +116,10 @@ def test_joining_notebook_loses_no_published_update(tmp_path: Path, monkeypatch:
         return {entry.id for entry in spikemesh.open(folder).log() if entry.state == "merged"}
 
     def disconnect(client: NotebookClient, number: signal.Signals) -> set[str]:
-        """Signal the kernel once it has uploaded three more updates, and return the updates on its disk."""
-        target = len(list_uploaded()) + 3
+        """Signal the kernel once it has uploaded three new updates, and return the updates on its disk."""
+        known = list_uploaded() | (list_updates(disk) if disk.exists() else set())
+        target = len(known) + 3
         run_and_signal(client, number, when=lambda: len(list_uploaded()) >= target)
-        assert len(list_updates(disk)) < NUM_ROUNDS
         return list_updates(disk)
 
     # The founder's node is offline, so the bucket and the volunteer's disk have the only copies.
@@ -138,11 +136,13 @@ def test_joining_notebook_loses_no_published_update(tmp_path: Path, monkeypatch:
     assert "stopped with" in get_printed(clients[2].nb)
 
     shutil.rmtree(disk)
+    num_rounds = len(after_interrupt) + 3
+    admin.steer(tokens=num_rounds * 16 * TINY_STEP)
     with spikemesh.join(admin, train=False, bind="127.0.0.1:0"):
         printed = get_printed(clients[3].execute())
         wait_until(lambda: admin.statistics().digest in printed.rpartition("updates, digest")[2], admin.statistics)
     assert after_interrupt < list_updates(admin.path) == list_updates(disk)
     assert len({entry.worker for entry in admin.log()}) == 3
-    assert len(admin.log()) == NUM_ROUNDS
+    assert len(admin.log()) == num_rounds
     assert not spikemesh.open(disk).statistics().peers
     assert not any(ticket in nbformat.writes(client.nb) for client in clients)

@@ -7,7 +7,6 @@ files in the node's folder:
                    contains a number, the process first runs that many rounds in total.
     waiting        Exists while the volunteer waits at the gate.
     acknowledged   The 32-byte id of each update for which `publish` has returned True.
-    periods        One byte for each gossip period that has started.
 """
 
 from __future__ import annotations
@@ -52,7 +51,6 @@ from testbed.simulator.guests import make_policy
 GATE = "gate"
 WAITING = "waiting"
 ACKNOWLEDGED = "acknowledged"
-PERIODS = "periods"
 POLL_S = 0.02
 
 
@@ -161,24 +159,9 @@ def _add_hooks(make: VolunteerFactory) -> VolunteerFactory:
             return is_published
 
         session.node.publish = publish_and_log  # type: ignore[method-assign]
-        _count_periods(session)
         return instance
 
     return volunteer
-
-
-def _count_periods(session: NodeSession) -> None:
-    gossip = session.node.gossip
-    choose = session.node.gossip._choose_partners
-    periods = os.open(session.folder.path / PERIODS, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-
-    def choose_and_count() -> Any:
-        # While the node stores updates, it waits for the disk and the CPU, and not for gossip.
-        if not session.node.admission._changed.locked():
-            os.write(periods, b".")
-        return choose()
-
-    gossip._choose_partners = choose_and_count  # type: ignore[method-assign]
 
 
 def seal_often() -> None:

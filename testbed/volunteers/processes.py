@@ -10,7 +10,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.ui.demo.processes import NodeProcess
 from testbed import hang
-from testbed.volunteers.join import ACKNOWLEDGED, GATE, PERIODS, WAITING
+from testbed.volunteers.join import ACKNOWLEDGED, GATE, WAITING
 
 ROOT = Path(__file__).parent.parent.parent
 PROGRAM = f"import os, runpy; os.chdir({str(ROOT)!r}); runpy.run_module('testbed.volunteers.join', run_name='__main__')"
@@ -74,12 +74,6 @@ class ControlledVolunteer(NodeProcess):
         data = path.read_bytes() if path.exists() else b""
         return [data[start : start + 32] for start in range(0, len(data), 32)]
 
-    @property
-    def num_periods(self) -> int:
-        """Number of gossip periods so far, without those in which the node was busy storing updates."""
-        path = self._path(PERIODS)
-        return path.stat().st_size if path.exists() else 0
-
     def _path(self, name: str) -> Path:
         return self.folder.path / name
 
@@ -121,41 +115,18 @@ def train_more_rounds(members: Sequence[ControlledVolunteer], count: int = 3) ->
     wait_for(lambda: all(member.is_held for member in members), members)
 
 
-def wait_until_equal(
-    members: Sequence[ControlledVolunteer], num_periods: int | None = None, *, num_others: int = 0
-) -> float:
-    """Wait until the volunteers converge, and return the elapsed seconds.
-
-    Args:
-        num_periods: If given, fail if every volunteer needed more than this many gossip periods to get all updates.
-            A sealer may average them afterwards. That is not counted, because it waits for seconds between seals.
-        num_others: Number of updates expected from signers other than these volunteers.
-    """
-
-    def read_statistics() -> list[NodeStatistics | None]:
-        return [member.current_statistics() for member in members]
-
-    before = [member.num_periods for member in members]
-    took_s = wait_for(lambda: all_have_every_update(read_statistics(), num_others), members)
-    elapsed_periods = [member.num_periods - then for member, then in zip(members, before, strict=True)]
-    assert num_periods is None or min(elapsed_periods) <= num_periods, (
-        f"complete after {elapsed_periods} gossip periods, {took_s:.1f} s"
-    )
-    return took_s + wait_for(lambda: all_equal(read_statistics(), num_others), members)
-
-
-def all_have_every_update(statistics: Sequence[NodeStatistics | None], num_others: int = 0) -> bool:
-    """Return whether each volunteer has all of the volunteers' own updates, plus `num_others`."""
-    known = [s for s in statistics if s is not None]
-    num_updates = sum(s.num_own_updates for s in known) + num_others
-    return len(known) == len(statistics) and all(s.num_updates == num_updates for s in known)
+def wait_until_equal(members: Sequence[ControlledVolunteer], *, num_others: int = 0) -> None:
+    """Wait until the volunteers converge, with `num_others` updates from other signers."""
+    wait_for(lambda: all_equal([member.current_statistics() for member in members], num_others), members)
 
 
 def all_equal(statistics: Sequence[NodeStatistics | None], num_others: int = 0) -> bool:
     """Return whether all digests match and cover the volunteers' own updates plus `num_others`."""
     known = [s for s in statistics if s is not None]
+    num_updates = sum(s.num_own_updates for s in known) + num_others
     return (
-        all_have_every_update(statistics, num_others)
+        len(known) == len(statistics)
+        and all(s.num_updates == num_updates for s in known)
         and len({(s.set_digest, s.digest) for s in known}) == 1
         and not any(s.is_about_to_average for s in known)
     )

@@ -32,7 +32,9 @@ def has_last_point(node: spikemesh.Run) -> bool:
 
 
 def test_a_follower_shows_the_curve_and_recomputes_its_last_point(run: Run, tmp_path: Path) -> None:
-    with spikemesh.join(spikemesh.create(tmp_path / "founder", preset="tiny"), bind="127.0.0.1:0") as founder:
+    created = spikemesh.create(tmp_path / "founder", preset="tiny")
+    # At its usual low priority, the training would starve beside other tests.
+    with spikemesh.join(created, bind="127.0.0.1:0", options={"nice": 0}) as founder:
         founder.wait(hang.HANG_S)
         hang.wait_until(lambda: has_last_point(founder), founder.statistics)
         with spikemesh.join(founder.ticket, tmp_path / "follower", bind="127.0.0.1:0", train=False) as follower:

@@ -1,4 +1,8 @@
-"""Tests of single network faults, with real processes, sockets and stores but a fake trainer instead of torch."""
+"""Tests of single network faults, with real processes, sockets and stores but a fake trainer instead of torch.
+
+These tests check that nodes converge. How soon they do depends on the machine, so `tests/swarm/sync/test_peers.py`
+checks that in simulated time.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +35,6 @@ from testbed.volunteers.processes import (
 
 pytestmark = pytest.mark.long
 
-HEAL_PERIODS = 3
-"""The number of gossip periods within which all nodes must converge after a network change."""
-
 
 def make_workers(folder: Path, hosts: Sequence[Host], *, first: Sequence[str] = ()) -> list[ControlledVolunteer]:
     """Create one volunteer per host. Only the first gets the extra options in `first`."""
@@ -58,20 +59,16 @@ def start_and_connect(volunteers: Sequence[ControlledVolunteer]) -> str:
     return ticket
 
 
-def wait_converged(volunteers: Sequence[ControlledVolunteer], num_periods: int | None = HEAL_PERIODS) -> float:
-    return wait_until_equal(volunteers, num_periods)
-
-
 def test_gossip_routes_around_one_way_link(lab: Lab, tmp_path: Path) -> None:
     """Packets from the second host to the third are dropped, but the first host can reach both."""
     hosts = [lab.host("one"), lab.host("two"), lab.host("three")]
     volunteers = make_workers(tmp_path, hosts)
     with LocalSwarm(list(volunteers)):
         start_and_connect(volunteers)
-        wait_converged(volunteers)
+        wait_until_equal(volunteers)
         lab.set_faults(cut=[(hosts[1], hosts[2])])
         train_more_rounds(volunteers, 20)
-        wait_converged(volunteers)
+        wait_until_equal(volunteers)
 
 
 def test_swarm_converges_after_address_change(lab: Lab, tmp_path: Path) -> None:
@@ -80,10 +77,10 @@ def test_swarm_converges_after_address_change(lab: Lab, tmp_path: Path) -> None:
     volunteers = make_workers(tmp_path, hosts)
     with LocalSwarm(list(volunteers)):
         start_and_connect(volunteers)
-        wait_converged(volunteers)
+        wait_until_equal(volunteers)
         lab.change_address(hosts[0])
         train_more_rounds(volunteers, 20)
-        wait_converged(volunteers)
+        wait_until_equal(volunteers)
 
 
 def test_nodes_behind_nat_reconnect_to_restarted_public_peer(lab: Lab, tmp_path: Path) -> None:
@@ -93,13 +90,13 @@ def test_nodes_behind_nat_reconnect_to_restarted_public_peer(lab: Lab, tmp_path:
     volunteers = make_workers(tmp_path, [outside, home, home])
     with LocalSwarm(list(volunteers)):
         start_and_connect(volunteers)
-        wait_converged(volunteers)
+        wait_until_equal(volunteers)
         volunteers[0].kill()
         train_more_rounds(volunteers[1:], 5)
         volunteers[0].start(str(volunteers[0].folder.path))
         volunteers[0].wait_for_ticket()
         train_more_rounds(volunteers)
-        wait_converged(volunteers)
+        wait_until_equal(volunteers)
 
 
 # Joining through unresponsive contacts must time out with an error message.
@@ -168,4 +165,4 @@ def test_node_with_unresponsive_peers_trains_alone(stack: ExitStack, tmp_path: P
         late.start(volunteers[0].wait_for_ticket())
         late.wait_for_ticket()
         train_more_rounds([volunteers[0], late])
-        wait_converged([volunteers[0], late])
+        wait_until_equal([volunteers[0], late])

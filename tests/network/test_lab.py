@@ -37,7 +37,8 @@ def test_loss_delay_and_partitions_take_effect(lab: Lab) -> None:
         listen(host)
     assert probe(left, middle.public)[0] == probe(right, middle.public)[0] == 5
     lab.set_faults(loss=0.3)
-    assert 0.35 < probe(left, middle.public, 1000)[0] / 1000 < 0.63  # 0.7 delivered each way gives 0.49.
+    # 0.7 delivered each way gives 0.49. More packets could overflow the socket of an echo that the machine has stalled.
+    assert 0.35 < probe(left, middle.public, 400)[0] / 400 < 0.63
     lab.set_faults(delay_s=0.2)
     answers, fastest_s, _ = probe(left, middle.public)
     num_delayed = lab.num_delayed()

@@ -15,9 +15,9 @@ from spikemesh.ui.demo.processes import LocalSwarm
 from testbed.network.lab import Host, Lab, run
 from testbed.network.servers import RelayProcess
 from testbed.volunteers.join import create_fake_run
-from testbed.volunteers.processes import ControlledVolunteer, train_more_rounds, wait_for
+from testbed.volunteers.processes import ControlledVolunteer, train_more_rounds, wait_for, wait_until_equal
 from tests.network.test_doctor import run_doctor
-from tests.network.test_faults import make_workers, start_and_connect, wait_converged
+from tests.network.test_faults import make_workers, start_and_connect
 
 pytestmark = pytest.mark.long
 
@@ -42,19 +42,19 @@ def crew(lab: Lab, relay: RelayProcess, tmp_path: Path) -> Iterator[list[Control
 def test_swarm_converges_through_a_relay_after_restarts(relay: RelayProcess, crew: list[ControlledVolunteer]) -> None:
     ticket = start_and_connect(crew)
     assert decode_ticket(ticket).relays == relay.url
-    wait_converged(crew)
+    wait_until_equal(crew)
     crew[1].kill()
     train_more_rounds(crew[:1])
     crew[1].start(str(crew[1].folder.path))  # The relay is saved in the node's folder.
     crew[1].wait_for_ticket()
     train_more_rounds(crew)
-    wait_converged(crew)
+    wait_until_equal(crew)
 
     relay.kill()
     train_more_rounds(crew, 10)
     assert len({member.statistics().digest for member in crew}) == 2, "the nodes synchronized without the relay"  # type: ignore[union-attr]
     relay.start()
-    wait_converged(crew, None)  # No deadline, because iroh reconnects with exponential backoff.
+    wait_until_equal(crew)
 
 
 def test_doctor_probes_through_relay(
@@ -115,7 +115,7 @@ def test_homes_connect_without_options_and_after_moving(lab: Lab, tmp_path: Path
         friend.start(ticket)
         wait_for_homes(crew, [east, west])
         train_more_rounds(crew)
-        wait_converged(crew, None)
+        wait_until_equal(crew)
         status = [sys.executable, "-m", "spikemesh", "status", str(friend.folder.path)]
         assert ", relayed: " in run(*status)
 
@@ -123,7 +123,7 @@ def test_homes_connect_without_options_and_after_moving(lab: Lab, tmp_path: Path
             lab.change_address(home)
         wait_for_homes(crew, [west, east])
         train_more_rounds(crew)
-        wait_converged(crew, None)
+        wait_until_equal(crew)
 
         # After a move while both are stopped, every saved address and home relay is wrong.
         wait_for(lambda: [m.folder.read_peers()[0].relay_url for m in crew] == [east.url, west.url], crew)
@@ -134,5 +134,5 @@ def test_homes_connect_without_options_and_after_moving(lab: Lab, tmp_path: Path
             member.start(str(member.folder.path), reset_status=False)
         wait_for_homes(crew, [east, west])
         train_more_rounds(crew)
-        wait_converged(crew, None)
+        wait_until_equal(crew)
     assert [member.log_path.read_text().count("rate-limited") for member in crew] == [1, 1]

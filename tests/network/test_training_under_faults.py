@@ -4,8 +4,7 @@ Worker 1 runs on the public host `middle`. Volunteers 2 and 3 run on `left` and 
 host behind its own NAT.
 
 After each fault, all volunteers are held between rounds and must reach identical records and accumulators. If the fault
-lets some packets through, this must happen while it lasts. Otherwise it must happen within three gossip periods after
-it ends.
+lets some packets through, this must happen while it lasts. Otherwise it must happen after it ends.
 """
 
 from __future__ import annotations
@@ -33,13 +32,6 @@ from testbed.volunteers.processes import (
 from tests.network.test_faults import start_silent_peer
 
 pytestmark = pytest.mark.long
-
-DEGRADED_PERIODS = 15
-"""The number of gossip periods within which all nodes must converge during or after a fault.
-
-On a busy machine, a node that trains may answer so late that its peers drop the connection and dial again. That costs
-as many periods as packet loss does. `test_faults.py` has a tighter limit, for nodes that train no real model.
-"""
 
 NUM_ROUNDS = 2
 """The number of rounds that each volunteer must publish during each fault."""
@@ -75,14 +67,14 @@ def test_five_volunteers_converge_through_network_faults(lab: Lab, stack: ExitSt
 
     def train_and_converge() -> None:
         train_more_rounds(crew, NUM_ROUNDS)
-        wait_until_equal(crew, DEGRADED_PERIODS)
+        wait_until_equal(crew)
 
     def cut_and_heal(cut: list[tuple[Host, Host]], num_rounds: int = NUM_ROUNDS) -> None:
         lab.set_faults(cut=cut)
         train_more_rounds(crew, num_rounds)
         assert len({member.statistics().digest for member in crew}) > 1, "the partition let packets through"
         lab.set_faults()
-        wait_until_equal(crew, DEGRADED_PERIODS)
+        wait_until_equal(crew)
 
     ticket = start_all(crew)
     wait_for(lambda: all(member.acknowledged() for member in crew), crew)

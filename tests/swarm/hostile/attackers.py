@@ -21,6 +21,7 @@ from spikemesh.swarm.transport import PeerAddress, Transport
 from spikemesh.swarm.transport.base import HEADER, FrameKind
 from spikemesh.swarm.transport.binding import IROH_ERRORS
 from spikemesh.swarm.transport.p2p import P2PTransport
+from testbed.hang import HANG_S
 from testbed.simulator.fixtures import GENESIS, RUN_ID, make_identity, make_update
 from tests.swarm.hostile.attacks import agree_with
 
@@ -100,15 +101,18 @@ class Attacker:
         return make_update(self._number, seq, delta=delta, invite=self._invite, run_id=self._run_id, **fields)[0]
 
     async def send(self, to: PeerAddress, message: SyncMessage) -> SyncMessage:
-        """Greet a peer and send it `message`, retrying while the peer is busy."""
-        while True:
-            await self._greet(to)
-            try:
-                return await call_peer(self.transport, to, message, SyncMessage)
-            except PeerRefused as error:
-                if error.reason != "busy":
-                    raise
-            await asyncio.sleep(RETRY_S)
+        """Greet a peer and send it `message`, retrying while the peer is busy or too slow to answer."""
+        async with asyncio.timeout(HANG_S):
+            while True:
+                try:
+                    await self._greet(to)
+                    return await call_peer(self.transport, to, message, SyncMessage)
+                except PeerRefused as error:
+                    if error.reason != "busy":
+                        raise
+                except PeerUnreachable:
+                    pass
+                await asyncio.sleep(RETRY_S)
 
     async def push(self, to: PeerAddress, wires: Sequence[bytes]) -> None:
         """Push encoded records to a peer, as gossip does."""
@@ -124,11 +128,7 @@ class Attacker:
     async def withhold_delta(self, to: PeerAddress) -> None:
         """Announce an update and never deliver its delta."""
         record = self.sign(1, b"never sent %d" % self._number, is_served=False)
-        while True:
-            with contextlib.suppress(PeerUnreachable):
-                await self.push(to, [record.wire])
-                break
-            await asyncio.sleep(RETRY_S)
+        await self.push(to, [record.wire])
         await self.hold_connection(to)
 
     async def stall_requests(self, to: PeerAddress) -> None:

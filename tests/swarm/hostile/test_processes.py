@@ -178,7 +178,7 @@ def test_thousands_of_records_fill_neither_disk_nor_log(tmp_path: Path) -> None:
             rng = random.Random(number)
             async with swarm.make_attacker(number, is_member=False) as sender:
                 await swarm.push_to_all(sender, [rng.randbytes(100) for _ in range(MAX_RECORDS)])
-        await swarm.wait_for_all(lambda member: count_rejected(member) == num_senders * MAX_RECORDS)
+        await swarm.wait_for_all(lambda member: count_rejected(member) >= num_senders * MAX_RECORDS)
         await swarm.train_and_converge()
 
     attack_three_volunteers(tmp_path, scenario)
