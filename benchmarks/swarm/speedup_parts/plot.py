@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import statistics
 from pathlib import Path
 
 from matplotlib.axes import Axes
@@ -24,6 +25,9 @@ SERIES = {
     "cluster": {"label": "data-parallel cluster", "color": "#444444", "marker": "^", "linestyle": ""},
 }
 
+SEEDED_GUESTS = 32
+"""If this swarm has been measured with several seeds, the plot shows their geometric mean and their range."""
+
 TICKS = [1, 2, 4, 8, 16, 32, 64]
 
 
@@ -33,7 +37,11 @@ def plot_speedups(path: Path) -> None:
     all_axes = figure.subplots(ncols=len(PANELS), sharey=True)
     for axes, (setup, title) in zip(all_axes, PANELS.items(), strict=True):
         axes.set_title(title, fontsize="medium")
-        _draw_panel(axes, _read_speedups(setup))
+        speedups = _read_speedups(setup)
+        if seeds := _read_seeds(setup):
+            speedups["guests"][SEEDED_GUESTS] = statistics.geometric_mean(seeds)
+            axes.vlines(SEEDED_GUESTS, min(seeds), max(seeds), color=SERIES["guests"]["color"])
+        _draw_panel(axes, speedups)
     all_axes[0].set_ylabel("speedup over one tuned AdamW worker")
     figure.legend(
         *all_axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=5, frameon=False, fontsize="small"
@@ -51,6 +59,15 @@ def _read_speedups(setup: str) -> dict[str, dict[int, float]]:
             if match := re.fullmatch(r"([a-z]+)(\d+)(_late|)\.speedup", line["name"]):
                 speedups[match[1] + match[3]][int(match[2])] = line["value"]
     return speedups
+
+
+def _read_seeds(setup: str) -> list[float]:
+    """Return the speedup of each seed, or nothing if this setup has only one."""
+    path = RESULTS / f"speedup.{setup}.seeds.json"
+    if not path.exists():
+        return []
+    lines = json.loads(path.read_text())["results"]
+    return [line["value"] for line in lines if re.fullmatch(r"seed\d+\.speedup", line["name"])]
 
 
 def _draw_panel(axes: Axes, speedups: dict[str, dict[int, float]]) -> None:
