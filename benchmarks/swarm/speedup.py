@@ -160,7 +160,9 @@ def measure_peers(setup: Setup, report: Report, lab: Lab) -> None:
     adamw_speedup = compute_speedup(result, adamw)
 
     # Only the lengths near the swarm's loss matter, so Muon's tuning begins at a point of AdamW's curve.
-    first = adamw.points[-3]
+    # That point must be short enough, because longer runs can only move on to larger batches.
+    max_first_tokens = adamw.find_tokens(result["loss"]) / 4
+    first = [point for point in adamw.points if point.num_tokens <= max_first_tokens][-1]
     muon = make_lone_curve(lab, setup, first.num_tokens, first.setting, MUON)
     muon_speedup = compute_speedup(result, muon)
     note = f"over the better of the lone workers: {adamw_speedup:.1f} over AdamW, and {muon_speedup:.1f} over Muon"

@@ -26,7 +26,7 @@ SERIES = {
 }
 
 SEEDED_GUESTS = 32
-"""If this swarm has been measured with several seeds, the plot shows their geometric mean and their range."""
+"""If this swarm has been measured with several seeds, the plot shows their geometric mean."""
 
 TICKS = [1, 2, 4, 8, 16, 32, 64]
 
@@ -40,7 +40,6 @@ def plot_speedups(path: Path) -> None:
         speedups = _read_speedups(setup)
         if seeds := _read_seeds(setup):
             speedups["guests"][SEEDED_GUESTS] = statistics.geometric_mean(seeds)
-            axes.vlines(SEEDED_GUESTS, min(seeds), max(seeds), color=SERIES["guests"]["color"])
         _draw_panel(axes, speedups)
     all_axes[0].set_ylabel("speedup over one tuned AdamW worker")
     figure.legend(
@@ -56,7 +55,7 @@ def _read_speedups(setup: str) -> dict[str, dict[int, float]]:
         if path.stem.endswith(".crowd"):  # That run has fewer rounds than the others of its panel.
             continue
         for line in json.loads(path.read_text())["results"]:
-            if match := re.fullmatch(r"([a-z]+)(\d+)(_late|)\.speedup", line["name"]):
+            if match := re.fullmatch(r"(guests|members|cluster)(\d+)(_late|)\.speedup", line["name"]):
                 speedups[match[1] + match[3]][int(match[2])] = line["value"]
     return speedups
 

@@ -22,7 +22,7 @@ MEASURED_MODELS = "small models of about 0.2 to 0.4 M parameters"
 
 
 class Speedup(msgspec.Struct, frozen=True):
-    """One result of `python -m benchmarks speedup`."""
+    """One result of `python -m benchmarks speedup`, with its first seed."""
 
     worker: Literal["guest", "member"]
     num_workers: int
@@ -37,10 +37,10 @@ MEASURED_SPEEDUPS = (
     Speedup("guest", 64, 20, "spiking", 8.7),
     Speedup("guest", 1, 240, "spiking", 1.1),
     Speedup("guest", 1, 240, "transformer", 1.1),
-    Speedup("guest", 4, 240, "spiking", 3.8),
-    Speedup("guest", 4, 240, "transformer", 3.3),
-    Speedup("guest", 32, 240, "spiking", 16.7),
-    Speedup("guest", 32, 240, "transformer", 12.0),
+    Speedup("guest", 4, 240, "spiking", 3.9),
+    Speedup("guest", 4, 240, "transformer", 3.5),
+    Speedup("guest", 32, 240, "spiking", 16.1),
+    Speedup("guest", 32, 240, "transformer", 14.0),
 )
 MEASURED_DELAY = 0.14
 """The spiking model's aggregates arrived this many rounds after their updates."""
