@@ -298,7 +298,11 @@ def check_pyarrow_file(magics: bytes | tuple[bytes, ...], data: bytes) -> bool:
 def _check_data_file(data: bytes, try_read: Callable[..., Any]) -> bool:
     """Read a file whole, as a sample, and in two pieces as guests and audits do, which must give the same rows."""
     cut = zlib.crc32(data) % (len(data) + 1)
-    with mock.patch.object(formats, "MAX_SEGMENT_BYTES", 1024):  # Otherwise no input would have several segments.
+    with (
+        mock.patch.object(formats, "MAX_SEGMENT_BYTES", 1024),  # Otherwise no input would have several segments.
+        # The corpus fills with files that reach the limit of decoding. The real one takes 0.25 s for each.
+        mock.patch.multiple(tables, MIN_MAX_COST=1 << 15, MAX_COST_PER_BYTE=16),
+    ):
         try_read(_read_rows, data, range(0), formats.Survey([range(cut // 2, cut + 1)]))
         first = try_read(_read_rows, data, range(cut))
         second = try_read(_read_rows, data, range(cut, len(data)))
