@@ -109,8 +109,10 @@ test-long: develop
 	$(BIN)/pytest -m long -n $$((2 * $(WORKERS) + 1)) --dist worksteal $(ARGS)
 
 # Runs the tests that repeat random faults at their full size, which CI has no time for.
+# One of them takes over 20 minutes on a busy machine, which would otherwise count as a hang.
 test-thorough: develop
-	SPIKEMESH_THOROUGH=1 $(BIN)/pytest -n $(WORKERS) --dist worksteal $$(grep -rl IS_THOROUGH tests --include 'test_*.py') $(ARGS)
+	SPIKEMESH_THOROUGH=1 $(BIN)/pytest -n $(WORKERS) --dist worksteal -o faulthandler_timeout=7200 \
+		$$(grep -rl IS_THOROUGH tests --include 'test_*.py') $(ARGS)
 
 # Runs the tests that use real time on one overloaded core, to show that none of them needs a fast machine.
 test-busy: develop

@@ -138,8 +138,11 @@ def _check_report_of_sum(oracle: Oracle, switch: Switch) -> Iterator[str]:
     before = switch.before
     after = switch.after
     new_resets = set(oracle.list_lineage(after.reset)).difference(oracle.list_lineage(before.reset))
-    if any(oracle.get_reset(reset).is_restore for reset in new_resets):
-        expect(switch.review.sum_check.wrong is None, "a node still reports a wrong sum after a restore")
+    if any(oracle.get_reset(reset).point is not None for reset in new_resets):
+        # A later point can be clean too, if it comes from the other side of a partition. But a node cannot tell.
+        wrong = switch.review.sum_check.wrong
+        is_undone = wrong is not None and oracle.has_returned_before(after, wrong.rank)
+        expect(not is_undone, "a node still reports a wrong sum after a return to an earlier point")
         return
     changed = _list_reweighted(switch)
     can_check = all(oracle.records[record_id].body.delta_hash in switch.blobs for record_id in changed)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from spikemesh.swarm.crdt import Record, Replica, Update
+from spikemesh.swarm.crdt import Rank, Record, Replica, Update
 from spikemesh.swarm.crdt.moderation import (
     Action,
     AddInvite,
@@ -35,6 +35,7 @@ class View:
         decisions: The ids of the decisions that it knows.
         reset: The id of the decision that holds the reset of its manifest.
         signer: The signer of its manifest.
+        rank: The rank of its manifest.
         log: Its history, followed by the updates of its tail that count.
         tail: Its whole tail.
         counting: The ids of the updates that count, in log order.
@@ -45,6 +46,7 @@ class View:
     decisions: frozenset[bytes]
     reset: bytes
     signer: bytes
+    rank: Rank
     rollback_id: int
     log: tuple[Record, ...]
     tail: tuple[Record, ...]
@@ -64,6 +66,7 @@ class View:
             decisions=frozenset(records.roster.decisions),
             reset=body.reset.id,
             signer=body.signer,
+            rank=records.manifest.rank,
             rollback_id=body.rollback_id,
             log=log,
             tail=tail,
@@ -97,6 +100,7 @@ class ExpectedReset:
 
     Attributes:
         parent: The id of the reset that its signer was on.
+        point: The restore point to which it returns, if any.
         kept: The ids of the updates that must count.
         removed: The ids of the updates that must not count.
         newly_removed: Those of them that counted on the signer's node until then, in log order.
@@ -104,7 +108,7 @@ class ExpectedReset:
     """
 
     parent: bytes | None = None
-    is_restore: bool = False
+    point: View | None = None
     rollback_id: int = 0
     kept: frozenset[bytes] = frozenset()
     removed: frozenset[bytes] = frozenset()
@@ -211,6 +215,15 @@ class Oracle:
             decision = self.get_reset(decision).parent
         return lineage
 
+    def has_returned_before(self, view: View, rank: Rank) -> bool:
+        """Return whether a model descends from a return to a restore point that is lower than the manifest `rank`."""
+        older = self.list_lineage(rank.reset.id)
+        for decision in self.list_lineage(view.reset):
+            point = self.get_reset(decision).point
+            if point is not None and decision not in older:
+                return point.rank < rank or self.has_returned_before(point, rank)
+        return False
+
     def add_command(self, action: Action | None, earlier: View | None, before: View, after: View) -> None:
         """Note a command that took the admin's node from `before` to `after`. `earlier` is a restore point."""
         (decision,) = after.decisions - before.decisions
@@ -222,7 +235,7 @@ class Oracle:
             effect.removed_sealers |= known.removed_sealers
             effect.reset = ExpectedReset(
                 parent=before.reset,
-                is_restore=earlier is not None,
+                point=earlier,
                 rollback_id=after.rollback_id if is_rollback else before.rollback_id,  # A new one is a hash.
                 kept=frozenset(kept),
                 removed=frozenset(record.id for record in before.log).difference(kept),

@@ -35,6 +35,7 @@ BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
     "a removed sealer may seal": ("crdt.roster.Roster.is_void", lambda *_: False),
     "a removed update may return": ("crdt.manifest.Manifest.leaves_room_for", lambda *_: True),
     "a part of a round may be removed": ("crdt.rounds._share_round", lambda *_: False),
+    "a restore ends no report": ("ledger.pins.SumCheck.find_wrong", lambda self, *_: self.wrong),
     "no sum is checked": ("ledger.pins._recompute", lambda *_: None),
     "a reset may have a wrong sum": ("roles.admin.check_reset", lambda *_, **__: None),
     "no sealer reseals": ("roles.late_reset._draft_manifest", lambda *_: None),
