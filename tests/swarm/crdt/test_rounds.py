@@ -14,7 +14,8 @@ from spikemesh.run.admin.outcome import compare
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, RecordSet, derive_aggregate_key
 from spikemesh.swarm.crdt.branches import MAX_AVERAGED_ROUNDS
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract, Rollback
-from spikemesh.swarm.crdt.records import FULL_SHARE
+from spikemesh.swarm.crdt.records import FULL_SHARE, Timeline, TimelineEnd
+from spikemesh.swarm.crdt.rounds import find_rounds
 from testbed.simulator.fixtures import make_entry
 from tests.swarm.crdt.builders import (
     ADA,
@@ -109,6 +110,28 @@ def test_rounds_are_found_although_aggregates_are_sealed_out_of_order_or_missing
     before = apply(START, *aggregates, Seal(), late)
     assert list_removed(before, apply(before, Retract((late.id,)))) == name_aggregates(FOUNDER, 1, 4)
     assert list_removed(before, apply(before, Retract((aggregates[-1].id,)))) == name_aggregates(FOUNDER, 9, 12)
+
+
+@pytest.mark.parametrize("backup_seq", range(2 * NUM_FRAGMENTS))
+def test_rounds_of_two_histories_are_not_mixed_up(backup_seq: int) -> None:
+    """An aggregator publishes two rounds, returns to a backup, and continues from there with the same numbers."""
+    old = Timeline(1)
+    restored = Timeline(2, (TimelineEnd(old.id, backup_seq),) if backup_seq else ())
+    records = []
+    for timeline, first_seq in ((old, 1), (restored, backup_seq + 1)):
+        for seq in range(first_seq, 2 * NUM_FRAGMENTS + 1):
+            num_rounds, fragment = divmod(seq - 1, NUM_FRAGMENTS)
+            guests = [GUS] if fragment == NUM_FRAGMENTS - 1 else []
+            records.append(make_aggregate(FOUNDER, guests, seq, round=num_rounds + 1, timeline=timeline))
+
+    # The two histories share the round in which they part.
+    parting_round = 1 + backup_seq // NUM_FRAGMENTS if backup_seq % NUM_FRAGMENTS else None
+    expected = defaultdict(set)
+    for position, record in enumerate(records):
+        body = record.body
+        expected[body.round, None if body.round == parting_round else body.timeline].add(position)
+    found = [sorted(round_.positions) for round_ in find_rounds(records)]
+    assert sorted(found) == sorted(map(sorted, expected.values()))
 
 
 def test_rollback_removes_each_round_that_it_reaches_and_no_earlier_one() -> None:
