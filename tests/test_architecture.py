@@ -116,7 +116,9 @@ LAYERS: Mapping[str, Layer] = {
     "swarm.identity": _layer("a key pair is only a file", "utils.files swarm.crdt swarm.codec", "blake3 cryptography"),
     "swarm.ledger": _layer("the ledger never uses the network", BELOW_LEDGER, "numpy msgspec blake3"),
     "swarm.sync": _layer(
-        "a node runs without torch and knows nothing about the model", BELOW_SYNC, "numpy msgspec blake3"
+        "a node runs without torch and knows nothing about the model",
+        f"{BELOW_SYNC} swarm.extension",
+        "numpy msgspec blake3",
     ),
     "swarm.roles": _layer(
         "a role only adds to what every node does", f"{BELOW_SYNC} swarm.sync", "numpy msgspec blake3"

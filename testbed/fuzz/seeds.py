@@ -164,7 +164,7 @@ def make_pages() -> list[bytes]:
 def make_guest_messages() -> list[bytes]:
     messages = [
         Submission(),
-        Submission(record=b"record", start_time_s=1e9, aggregate_seq=3),
+        Submission(record=b"record", start_time_s=1e9, aggregate_seq=3, was_downloaded=True),
         Receipt(state="full", due_s=(0.0,), max_bytes=0, num_aggregates=3, other_aggregators=(PEER,)),
         Receipt(state="queued", due_s=(1.0,), max_bytes=9, outcomes=(Outcome(1, Rejection.COPY),)),
         Receipt(state="uninvited", due_s=(1.0,), max_bytes=0, follows_older_process=True),

@@ -6,12 +6,10 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
-from itertools import combinations
 from statistics import median
 from typing import NamedTuple
 
 from spikemesh.swarm.crdt import Update
-from spikemesh.swarm.crdt.branches import VersionVector
 from testbed.soak.schedule import NUM_FRAGMENTS
 
 MIN_JUDGED_S = 1800.0
@@ -131,16 +129,14 @@ def judge(seen: Observations) -> list[Figure]:
 def judge_credit(submitted: Sequence[Update], aggregates: Sequence[Aggregate]) -> list[Figure]:
     """Compare the guests' journals with the fragments that the aggregates hold, and with their entries.
 
-    A guest that misses a receipt offers its fragment to the next aggregator. The fragment then counts at both if their
-    aggregates cross, as docs/design/aggregation.md says. It must never count at one that has the other's aggregate.
+    A guest lets only one aggregator download a fragment, so none may count twice.
     """
     made = set(submitted)
     holders = defaultdict(list)
     for aggregate in aggregates:
         for fragment in aggregate.fragments:
             holders[fragment].append(aggregate.body)
-    pairs = [pair for bodies in holders.values() for pair in combinations(bodies, 2)]
-    num_twice = sum(_knows(one, other) or _knows(other, one) for one, other in pairs)
+    num_twice = sum(len(bodies) > 1 for bodies in holders.values())
 
     listed = {(entry.key, entry.seq) for each in aggregates for entry in each.body.aggregate if entry.num_updates}
     num_wrong = len(holders.keys() - made) + len(listed - {(update.signer, update.seq) for update in made})
@@ -149,16 +145,7 @@ def judge_credit(submitted: Sequence[Update], aggregates: Sequence[Aggregate]) -
         Figure("guests.submitted", len(made), "fragments", None, "not after a ban, or on a model that was rolled back"),
         Figure("guests.used", used_share, "fraction", None, "of these, in an aggregate that still counts"),
         Figure("guests.wrongly_credited", num_wrong, "fragments", 0, "banned, rolled back or unknown"),
-        Figure(
-            "guests.credited_twice",
-            num_twice,
-            "fragments",
-            0,
-            "by one aggregator, or by one that had the other's aggregate",
-        ),
-        Figure(
-            "guests.crossed", len(pairs) - num_twice, "fragments", None, "credited by two aggregators without contact"
-        ),
+        Figure("guests.credited_twice", num_twice, "fragments", 0, "by one aggregator, or by two"),
         Figure("guests.unearned", _count_unearned_tokens(aggregates), "tokens", 0, "listed, but in no aggregate"),
     ]
 
@@ -174,10 +161,6 @@ def _count_unearned_tokens(aggregates: Sequence[Aggregate]) -> int:
             listed[body.signer, body.round, entry.key] += entry.num_tokens
     earned = Counter({key: math.ceil(num_tokens / NUM_FRAGMENTS) for key, num_tokens in claimed.items()})
     return (listed - earned).total()
-
-
-def _knows(aggregate: Update, other: Update) -> bool:
-    return aggregate.signer == other.signer or VersionVector(aggregate).get_seq(other.worker) >= other.seq
 
 
 def judge_growth(samples: Sequence[Sample]) -> list[Figure]:

@@ -169,7 +169,7 @@ async def test_fragment_that_does_not_fit_or_comes_again_is_not_downloaded(
     record = await guest.submit(fragment=1)
     await mesh.clock.sleep(1)
     queue = get_aggregator(founder).queue
-    receipt = queue._submit(replace(record.body, **{"seq": 2} | fields))
+    receipt = queue._submit(replace(record.body, **{"seq": 2} | fields), was_downloaded=False)
     assert receipt.state == "judged" and receipt.outcomes[-1].rejection in (Rejection.INVALID, Rejection.COPY)
     assert queue.waiting == [record.body] and not queue.downloading
 
@@ -287,9 +287,9 @@ async def test_latency_does_not_make_a_guest_late(mesh: Mesh, model: QuadraticMo
     contact = get_guest(guest.node)._contact
     ask = contact.ask
 
-    async def ask_slowly(*arguments: Any) -> Receipt | None:
+    async def ask_slowly(*arguments: Any, **options: Any) -> Receipt | None:
         await asyncio.sleep(INTERVAL_S / 10)
-        receipt = await ask(*arguments)
+        receipt = await ask(*arguments, **options)
         await asyncio.sleep(INTERVAL_S / 10)
         return receipt
 
@@ -455,6 +455,76 @@ async def test_killed_guest_sends_nothing_twice_and_contributes_again(
     assert statistics.num_unused == 0
     assert statistics.num_credited_updates == len({update.seq for update in screened})
     assert last_signed in screened
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
+@pytest.mark.parametrize("trouble", ["partition", "clean stop"])
+async def test_fragment_that_one_aggregator_has_downloaded_goes_to_no_other(
+    mesh: Mesh, model: QuadraticModel, screened: list[Update], trouble: str, restarts: bool
+) -> None:
+    """The guest loses its aggregator before it learns that the download has ended."""
+    first = await mesh.join(0, screening=model.screening)
+    second = await add_second_aggregator(mesh, model)
+    guest = SimulatedGuest(await mesh.join(10, invite=None), model, signal=SIGNAL)
+    await guest.train(num_rounds=2)
+    await mesh.clock.sleep(2 * ROUND_S)
+    assert {each.signer for each in list_aggregates(second)} == {first.id}
+
+    record = await guest.submit(fragment=0)
+    await mesh.wait_until(lambda: record.body in get_aggregator(first).queue.waiting, timeout_s=1)
+    assert get_guest(guest.node).outbox.unsent
+    if trouble == "partition":
+        mesh.split(0)
+    else:
+        mesh.running[0].cancel()
+        await get_aggregator(first).hand_over()
+    if restarts:
+        await mesh.stop(10)
+        guest = SimulatedGuest(await mesh.join(10, invite=None), model, signal=SIGNAL)
+    await asyncio.wait_for(guest.train(num_rounds=3), timeout=20 * ROUND_S)
+    await mesh.clock.sleep(ROUND_S)
+
+    assert screened.count(record.body) == 1
+    assert list_aggregates(second)[-1].signer == second.id, "the guest has moved on"
+
+
+async def test_restarted_aggregator_does_not_merge_a_fragment_again_whose_clock_is_ahead(
+    mesh: Mesh, model: QuadraticModel, screened: list[Update]
+) -> None:
+    """A guest's clock is ahead if it has records that its aggregator lacks."""
+    founder = await mesh.join(0, screening=model.screening)
+    guest = SimulatedGuest(await mesh.join(10, invite=None), model, signal=SIGNAL)
+    await guest.train(num_rounds=2)
+    await mesh.clock.sleep(2 * ROUND_S)
+    record = await guest.submit(fragment=0, clock=founder.ledger.records.next_clock + 10)
+    await mesh.wait_until(lambda: record.body in get_aggregator(founder).queue.waiting, timeout_s=1)
+    mesh.running[0].cancel()
+    await get_aggregator(founder).hand_over()
+    await mesh.stop(0)
+    assert get_guest(guest.node).outbox.unsent
+
+    await mesh.join(0, screening=model.screening)
+    await mesh.clock.sleep(3 * ROUND_S)
+    assert screened.count(record.body) == 1
+    assert not get_guest(guest.node).outbox.unsent
+
+
+async def test_stopping_guest_delivers_each_fragment_to_an_aggregator_that_may_have_it(
+    mesh: Mesh, model: QuadraticModel, screened: list[Update]
+) -> None:
+    """Its second choice has begun to download the first fragment."""
+    await mesh.join(0, screening=model.screening)
+    second = await add_second_aggregator(mesh, model)
+    guest = SimulatedGuest(await mesh.join(10, invite=None), model, signal=SIGNAL)
+    await guest.train(num_rounds=2)
+    await mesh.clock.sleep(2 * ROUND_S)
+    mesh.running[10].cancel()
+    records = [await guest.submit(fragment) for fragment in range(NUM_FRAGMENTS)]
+    assert await get_guest(guest.node).outbox.release(records[0].body.delta_hash, second.id)
+
+    await get_guest(guest.node).flush(timeout_s=15)
+    await mesh.clock.sleep(2 * ROUND_S)
+    assert [screened.count(record.body) for record in records] == [1] * NUM_FRAGMENTS
 
 
 @pytest.mark.parametrize("has_invite", [False, True], ids=["named", "invited"])

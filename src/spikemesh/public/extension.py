@@ -54,6 +54,9 @@ class PublicExtension(Extension):
             return Refusal(reason="not aggregator", text="this node does not take the updates of guests now")
         return encode(self.aggregator.queue.answer(peer_id, submission))
 
+    async def release_outbox_blob(self, peer_id: bytes, digest: bytes) -> bool:
+        return peer_id in self._node.ledger.roster.sealers and await self.guest.outbox.release(digest, peer_id)
+
     async def hand_over(self) -> None:
         """Let a guest deliver its last update, and an aggregator publish its open cohorts."""
         await self.guest.flush(HAND_OVER_TIMEOUT_S)

@@ -74,12 +74,14 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     Without a `record`, the guest only *checks in*: it asks for a slot in a cohort, and for the outcomes of its updates.
     `start_time_s` is the Unix time at which the guest's node has started. It tells two copies of one folder apart.
     `aggregate_seq` is the number of the receiver's newest aggregate that the guest has. It tells a restored aggregator
-    that it lacks some of its own.
+    that it lacks some of its own. `was_downloaded` says that the receiver has begun to download this fragment before.
+    It tells a restarted aggregator that it may have used the fragment.
     """
 
     record: EncodedRecord | None = None
     start_time_s: Seconds = 0.0
     aggregate_seq: Counter = 0
+    was_downloaded: bool = False
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):

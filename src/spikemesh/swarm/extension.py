@@ -34,6 +34,10 @@ class Extension:
         """
         return Refusal(reason="kind", text="this node has no extension that takes requests")
 
+    async def release_outbox_blob(self, peer_id: bytes, digest: bytes) -> bool:
+        """Return whether a peer may download a blob of the store's outbox. If so, the node then serves it."""
+        return False
+
     async def hand_over(self) -> None:
         """Before a clean stop, pass unfinished work on to other nodes, in limited time.
 

@@ -27,7 +27,7 @@ from functools import partial
 from spikemesh import __version__
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.clock import Clock, Offload, give_up_after, run_in_thread
-from spikemesh.swarm.codec import Hello, Refusal, is_valid_proof, sign_proof
+from spikemesh.swarm.codec import Hello, is_valid_proof, sign_proof
 from spikemesh.swarm.crdt import Proof, Record, RecordSet, Timeline
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.extension import Extension
@@ -165,7 +165,7 @@ class Node:
         self.buckets: list[BucketBackend] = []
         self.extension = Extension()
         """Replace this before calling `run`."""
-        self.handler = Service(self.context, self.gossip, self.peers, self.uploads, self._ask_extension)
+        self.handler = Service(self.context, self.gossip, self.peers, self.uploads, lambda: self.extension)
         self._reported_forks = set[tuple[bytes, Timeline | None]]()
         self._size_chunk_pool()
         self.admission.switch_listeners.append(lambda _old, _new: self._size_chunk_pool())
@@ -217,9 +217,6 @@ class Node:
 
     def _is_guest(self) -> bool:
         return self.ledger.genesis.is_public and not self.context.is_member
-
-    def _ask_extension(self, peer_id: bytes, request: bytes) -> bytes | Refusal:
-        return self.extension.answer(peer_id, request)
 
     async def run(self) -> None:
         """Sync with other nodes until canceled. Local disk errors propagate, but errors caused by peers do not."""

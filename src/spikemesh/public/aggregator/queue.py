@@ -187,8 +187,10 @@ class GuestQueue:
             last_seq = ledger.records.find_max_seq(derive_aggregate_key(self._context.identity.id))
             # This node may come from an old copy of its folder. It then gets its own aggregates back by gossip, and
             # must not sign others in their place. A guest that lies about them delays only its own update.
-            is_behind = submission.aggregate_seq > last_seq
-            receipt = self._make_receipt(key, "later") if is_behind else self._submit(record.body)
+            if submission.aggregate_seq > last_seq:
+                receipt = self._make_receipt(key, "later")
+            else:
+                receipt = self._submit(record.body, submission.was_downloaded)
             receipt = replace(receipt, awaited_seq=last_seq + self._count_aggregates_until(record.body))
         if receipt.is_refusal:
             others = self._peers.list_own_addresses(ledger.records.sealers_in_turn[:MAX_OTHER_AGGREGATORS])
@@ -205,7 +207,7 @@ class GuestQueue:
             return self._make_receipt(key, "downloading" if key in self.downloading else "queued")
         return self._make_receipt(key, "ready" if has_slot else "full")
 
-    def _submit(self, update: Update) -> Receipt:
+    def _submit(self, update: Update, was_downloaded: bool) -> Receipt:
         """Start to download a fragment whose signature is valid, if it may count and its guest has a slot."""
         key = update.signer
         index = update.fragment
@@ -228,7 +230,7 @@ class GuestQueue:
             return self._make_receipt(key, "later")
         if not self.slots.take(key) or self._count_next_cohort(index) >= MAX_AGGREGATE_ENTRIES:
             return self._make_receipt(key, "full")
-        if self._may_be_merged(update):
+        if self._may_be_merged(update, was_downloaded):
             self.log.add(update, Rejection.WITHHELD)
             return self._make_receipt(key, "judged")
         self._num_attempts[index][key] += 1
@@ -239,14 +241,17 @@ class GuestQueue:
         self._requests.put_nowait((update, source))
         return self._make_receipt(key, "downloading")
 
-    def _may_be_merged(self, update: Update) -> bool:
+    def _may_be_merged(self, update: Update, was_downloaded: bool) -> bool:
         """Return whether this node may have used a fragment before it restarted, without the guest learning of that.
 
         Only a round's list says whose work it holds, and not in which fragments. A guest's outbox holds at most one
         round, and an old copy of it may offer all of that again. So that many are in doubt after the restart.
         """
         last = self._get_inherited()
-        if last is None or len(self.cohorts) == 1 or update.clock > last.clock:
+        if last is None or len(self.cohorts) == 1:
+            return False
+        # The clock alone does not show that a fragment is newer, because its guest may have had more records.
+        if update.clock > last.clock and not was_downloaded:
             return False
         return len(self.log.get_outcomes(update.signer)) < len(self.cohorts) and not self._get_held(update.signer)
 

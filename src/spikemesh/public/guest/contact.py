@@ -52,13 +52,14 @@ class Contact:
         peers = map(self._node.peers.get, self._node.ledger.roster.sealers)
         return any(peer is not None and peer.has_other_protocol for peer in peers)
 
-    async def ask(self, aggregator: bytes, record: Record | None) -> Receipt | None:
+    async def ask(self, aggregator: bytes, record: Record | None, *, was_downloaded: bool = False) -> Receipt | None:
         """Offer an update to an aggregator, or only check in. Return None if it refuses or does not answer."""
         tip = self._node.ledger.records.get_tip(derive_aggregate_key(aggregator))
         submission = Submission(
             record=None if record is None else record.wire,
             start_time_s=self._start_time_s,
             aggregate_seq=0 if tip is None else tip.seq,
+            was_downloaded=was_downloaded,
         )
         if self._node.context.has_started.is_set():
             receipt = await self._ask_peer(aggregator, submission)

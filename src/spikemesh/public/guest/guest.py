@@ -192,9 +192,9 @@ class Guest:
         """After `run` was canceled, deliver the unsent fragments. Give up at once if no aggregator takes them."""
         self._need = _Need.NOTHING
         async with give_up_after(timeout_s):
-            while self.outbox.unsent:
+            while (record := self.outbox.next) is not None:
                 await self._take_turn()
-                if self._last_aggregator is None:
+                if self._last_aggregator is None and self.outbox.next is record:
                     return
                 await self.node.clock.sleep(FLUSH_POLL_S)
 
@@ -356,22 +356,31 @@ class Guest:
 
         # Only the aggregator that has an update knows its outcome, and no other may get it in the meantime.
         aggregators = self._choice.rank(self._contact.list_aggregators())
-        aggregators.sort(key=lambda aggregator: aggregator != self._last_aggregator)
+        holder = self._last_aggregator
+        if self.outbox.recipient is not None and not self._is_delivery_late():
+            holder = self.outbox.recipient
+        aggregators.sort(key=lambda aggregator: aggregator != holder)
         self._last_aggregator = None
         record = self.outbox.next
         answer = None
         for aggregator in aggregators:
+            recipient = self.outbox.recipient
+            offered = record if recipient in (None, aggregator) else None
             start_s = self.node.clock.monotonic_s()
-            receipt = await self._contact.ask(aggregator, record)
+            receipt = await self._contact.ask(aggregator, offered, was_downloaded=recipient == aggregator)
             if receipt is None:
                 continue
             self._stop_unreachable_timer()
             if self._contact.has_seen_copy and self._need is _Need.TRAINING:
                 raise DuplicateKey(f"another node also trains with the key {self.node.id.hex()[:10]}")
             answer = _Answer(aggregator, receipt, round_trip_s=self.node.clock.monotonic_s() - start_s)
-            await self._read_answer(answer, record)
-            if not receipt.is_refusal:
-                break
+            await self._read_answer(answer, offered)
+            if receipt.is_refusal:
+                continue
+            if record is not None and recipient is not None and recipient != aggregator:
+                # The guest moves on. Its old aggregator may still use the fragment, which is otherwise lost.
+                await self._note_delivery(record, recipient, receipt)
+            break
         return answer
 
     def _has_patience_ended(self) -> bool:
@@ -394,13 +403,16 @@ class Guest:
         if offered is not None and receipt.state in ("downloading", "queued", "judged"):
             self.pending.expect(offered.body, aggregator, receipt.awaited_seq)
         if offered is not None and receipt.state in ("queued", "judged"):
-            # The aggregator lists its guests before this fragment is due again.
-            deadline_s = self.node.clock.boottime_s() + max(receipt.due_s) + self._transfer_patience_s
-            self.sent.add(offered.body.seq, aggregator, deadline_s)
-            await self._remove_next()
+            await self._note_delivery(offered, aggregator, receipt)
         for outcome in receipt.outcomes:
             if outcome.rejection not in (None, Rejection.SCALED_DOWN):  # The aggregate says that too.
                 self.sent.reject(outcome.seq, outcome.rejection, outcome.fragment)
+
+    async def _note_delivery(self, record: Record, aggregator: bytes, receipt: Receipt) -> None:
+        # The aggregator lists its guests before this fragment is due again.
+        deadline_s = self.node.clock.boottime_s() + max(receipt.due_s) + self._transfer_patience_s
+        self.sent.add(record.body.seq, aggregator, deadline_s)
+        await self._remove_next()
 
     # --- Unused updates
 

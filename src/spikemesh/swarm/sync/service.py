@@ -38,6 +38,7 @@ from spikemesh.swarm.codec import (
     encode_message,
 )
 from spikemesh.swarm.crdt import SyncMessage
+from spikemesh.swarm.extension import Extension
 from spikemesh.swarm.ledger.store_protocol import BlobStorage
 from spikemesh.swarm.sync.backend import NodeContext
 from spikemesh.swarm.sync.gossip import GossipBackend
@@ -69,7 +70,7 @@ class Service:
     """The request handler of a running node.
 
     Args:
-        ask_extension: Calls `Extension.answer`.
+        get_extension: Returns the node's extension, which is assigned after the node was built.
     """
 
     def __init__(
@@ -78,14 +79,14 @@ class Service:
         gossip: GossipBackend,
         peers: PeerTable,
         uploads: Uploads,
-        ask_extension: Callable[[bytes, bytes], bytes | Refusal],
+        get_extension: Callable[[], Extension],
     ) -> None:
         self._ledger = context.ledger
         self._offload = context.offload
         self._gossip = gossip
         self._peers = peers
         self._uploads = uploads
-        self._ask_extension = ask_extension
+        self._get_extension = get_extension
         self._non_member_threads = asyncio.Semaphore(MAX_NON_MEMBER_THREADS)
         self._part_lists: dict[bytes, PartHashes] = {}
         self._num_cached_hashes = 0
@@ -138,7 +139,7 @@ class Service:
                 decisions = tuple(decision.wire for decision in self._ledger.roster.signed)
                 return DecisionsReply(decisions=decisions, history_bytes=self._ledger.manifest.signed.history_bytes)
             case ExtensionRequest():
-                reply = self._ask_extension(peer_id, message.data)
+                reply = self._get_extension().answer(peer_id, message.data)
                 return reply if isinstance(reply, Refusal) else ExtensionReply(data=reply)
             case _:
                 return Refusal(reason="kind", text=f"a {type(message).__name__} is not a request")
@@ -169,8 +170,7 @@ class Service:
     async def _choose_blobs(self, peer_id: bytes, digest: bytes) -> BlobStorage:
         """Return the outbox if it has this blob and the peer may read it, and otherwise the ledger's blobs."""
         store = self._ledger.store
-        may_read_outbox = self._ledger.genesis.is_public and peer_id in self._ledger.roster.sealers
-        if may_read_outbox and await self._offload(store.outbox.has, digest):
+        if await self._get_extension().release_outbox_blob(peer_id, digest):
             return store.outbox
         return store.blobs
 
