@@ -30,6 +30,7 @@ import numpy as np
 import safetensors
 from msgspec.structs import replace
 from starlette.requests import Request
+from tokenizers import Tokenizer
 
 from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.diloco.outer import OuterConfig
@@ -406,7 +407,10 @@ def check_chat(data: bytes) -> bool:
     row = tables._read_row(fields, "text")
     if not isinstance(row, tables.Conversation):
         return False
-    if (tokenizer := try_decode(_open_tokenizer, _get_plain_tokenizer(), "".join(template_parts))) is None:
+    # The library never frees 10 kB of each tokenizer that has encoded a text. A node opens only one, and so do we.
+    with mock.patch("tokenizers.Tokenizer", SimpleNamespace(from_buffer=_load_tokenizer_once)):
+        tokenizer = try_decode(_open_tokenizer, _get_plain_tokenizer(), "".join(template_parts))
+    if tokenizer is None:
         return False
     text = try_decode(row.render, tokenizer.render_chat)
     marked = try_decode(row.render, partial(tokenizer.render_chat, assistant_only=True))
@@ -417,6 +421,9 @@ def check_chat(data: bytes) -> bool:
         assert len(tokenizer.remove_prompts(marked)) <= len(text)
         text = marked
     return _check_encoding(tokenizer, text)
+
+
+_load_tokenizer_once = cache(Tokenizer.from_buffer)
 
 
 @cache
