@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from spikemesh.swarm.crdt import Update
-from spikemesh.swarm.crdt.branches import encode_version_vector
 from testbed.simulator.fixtures import make_aggregate_update, make_update, peer_id
 from testbed.soak.processes import take_sample
 from testbed.soak.verdict import Aggregate, Fork, Observations, Sample, judge
@@ -28,8 +27,7 @@ def make_aggregate(aggregator: int, *fragments: Update, **fields: Any) -> Aggreg
 
 
 AGGREGATE = make_aggregate(1, FRAGMENT)
-CROSSING_AGGREGATE = make_aggregate(2, FRAGMENT, version_vector=b"")
-LATER_AGGREGATE = make_aggregate(3, FRAGMENT, version_vector=encode_version_vector([CROSSING_AGGREGATE.body]))
+OTHER_AGGREGATE = make_aggregate(2, FRAGMENT)
 
 
 def make_samples(
@@ -55,7 +53,7 @@ HEALTHY = Observations(
     acknowledged={GOOD, BANNED},
     forbidden={BANNED},
     submitted=[FRAGMENT, NEXT_FRAGMENT],
-    aggregates=[AGGREGATE, CROSSING_AGGREGATE, make_aggregate(1, NEXT_FRAGMENT, round=2)],
+    aggregates=[AGGREGATE, make_aggregate(1, NEXT_FRAGMENT, round=2)],
     num_crashes=1,
     counted={"one": {GOOD}, "other": {GOOD}},
     weighted={GOOD},
@@ -78,7 +76,7 @@ BUGS = [
     ("over_budget", {"over_budget_bytes": 2_000_000}),
     ("guests.wrongly_credited", {"submitted": [make_update(9, 2)[0].body]}),
     ("guests.credited_twice", {"aggregates": [AGGREGATE, make_aggregate(1, FRAGMENT, round=2)]}),
-    ("guests.credited_twice", {"aggregates": [CROSSING_AGGREGATE, LATER_AGGREGATE]}),
+    ("guests.credited_twice", {"aggregates": [AGGREGATE, OTHER_AGGREGATE]}),
     ("guests.wrongly_credited", {"submitted": [FRAGMENT]}),
     ("guests.unearned", {"aggregates": [AGGREGATE, make_aggregate(1, round=2)]}),
     ("growth.disk_per_update", {"samples": make_samples(disk_bytes=2000)}),
