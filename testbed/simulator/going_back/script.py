@@ -246,7 +246,7 @@ class _History:
         expect(world.reported_forks <= forked, "updates of a key that has never forked were superseded")
         self._events["fork"] += len(world.reported_forks)
 
-        # Two aggregators without contact may both use a fragment, as docs/design/aggregation.md says.
+        # Two aggregators may both use a fragment from a guest's old backup, as docs/design/aggregation.md says.
         weighted = [record for record in records.iter_visible() if record.share]
         uses = Counter((record.body.signer, used) for record in weighted for used in world.used_fragments[record.id])
         expect(max(uses.values(), default=1) == 1, "work counts twice: an aggregator has used a fragment again")

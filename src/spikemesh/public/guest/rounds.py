@@ -110,8 +110,9 @@ class GuestRounds(RoundPolicy):
 
     def find_first_step(self) -> int:
         # The step decides which text comes next, and no aggregator counts a text twice.
-        updates = [self.get_last_update(), self._node.ledger.records.get_latest(self._node.id)]
-        return max((update.step for update in updates if update is not None), default=0)
+        last = self.get_last_update()
+        own_step = 0 if last is None else last.step
+        return max(own_step, self._node.ledger.records.find_max_step(self._node.id))
 
     def continues_update(self, fragment: int) -> bool:
         return self._guest.continues_update(fragment)
