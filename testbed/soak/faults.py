@@ -353,7 +353,7 @@ def restore_backups(world: World, fault: Fault) -> None:
         node.launch()
     world.wait_until_up(*nodes)
     world.wait_for_updates(sealer, NUM_FORKED)
-    world.forks.append(Fork(before_restore - in_backup, sealer.list_attempts() - before_restore))
+    _note_forks(world, sealer, before_restore - in_backup, sealer.list_attempts() - before_restore)
     world.cut_off()
 
 
@@ -380,13 +380,21 @@ def lose_disk(world: World, fault: Fault) -> None:
     world.cut_off()
     world.restart(admin)
     world.wait_for_updates(admin, NUM_FORKED)
-    world.forks.append(Fork(undelivered, admin.list_attempts() - undelivered - delivered))
+    _note_forks(world, admin, undelivered, admin.list_attempts() - undelivered - delivered)
 
     world.log("  the old PC returns")
     world.restart(old_pc)
     witness = world.workers["witness"]
     world.wait("the old PC delivers its updates", lambda: last_update in read_records(witness.folder.path))
     world.stop(old_pc)
+
+
+def _note_forks(world: World, node: SoakNode, first: set[bytes], second: set[bytes]) -> None:
+    """Note what a node has signed on two disks. Its own training and its aggregates are separate workers."""
+    aggregates = {update for update in first | second if node.read_attempt(update).body.aggregate is not None}
+    for fork in (Fork(first - aggregates, second - aggregates), Fork(first & aggregates, second & aggregates)):
+        if fork.first and fork.second:
+            world.forks.append(fork)
 
 
 INJECTORS = {
