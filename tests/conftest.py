@@ -8,6 +8,7 @@ import gc
 import os
 import shutil
 import signal
+import sys
 import tempfile
 import threading
 from collections.abc import Generator, Iterator
@@ -111,6 +112,21 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
     return reject_unexplained_skip((yield))
+
+
+def pytest_sessionstart() -> None:
+    """Keep a finalizer that has no stack left from failing a test.
+
+    Tests of deeply nested input reach the recursion limit. The garbage collector may run just then, and finalize what
+    other tests have left. pytest's hook for such errors has no stack left either, and would fail the running test.
+    """
+    report = sys.unraisablehook
+
+    def report_unless_too_deep(unraisable: sys.UnraisableHookArgs) -> None:
+        if unraisable.exc_type is not RecursionError:
+            report(unraisable)
+
+    sys.unraisablehook = report_unless_too_deep
 
 
 def pytest_collection() -> None:
