@@ -6,7 +6,7 @@ record's id or from its delta's hash, to the page (named by the start of its has
 The table `page` lists the pages that have been indexed.
 
 `codec.pages.PageIndex` fills and searches this file, and can rebuild it from the pages. The file is therefore
-neither synced after each write nor verified at startup.
+not verified at startup, and a power failure may undo its last writes.
 """
 
 from __future__ import annotations
@@ -89,4 +89,6 @@ def _prepare(connection: sqlite3.Connection) -> None:
     connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # With this, WAL mode needs no shared-memory file.
     connection.execute("PRAGMA journal_mode = WAL")
     connection.execute("PRAGMA synchronous = NORMAL")  # A power failure may lose the last pages, but only whole ones.
+    # Random keys change most pages of a small index. By default, the log would keep 4 MB of their earlier versions.
+    connection.execute("PRAGMA wal_autocheckpoint = 64")
     connection.executescript(SCHEMA)
