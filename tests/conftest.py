@@ -8,10 +8,11 @@ import gc
 import os
 import shutil
 import signal
+import stat
 import sys
 import tempfile
 import threading
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import TypeVar
 
@@ -48,6 +49,18 @@ if IS_WINDOWS:
 # desktop inherits its pipes, and a test would wait forever for the end of the output.
 if IS_WINDOWS:
     ctypes.WinDLL("user32").GetDesktopWindow()
+
+
+def sync_unless_on_disk(fd: int, fsync: Callable[[int], None] = os.fsync) -> None:
+    """Replace `os.fsync`, without waiting for the disk. Pipes, devices and closed files fail as they always do."""
+    if stat.S_IFMT(os.fstat(fd).st_mode) not in (stat.S_IFREG, stat.S_IFDIR):
+        fsync(fd)
+
+
+# Only a power cut could tell the difference, and the tests of power cuts record the calls of their own processes.
+# On Windows, the call also fails for a file that is not open for writing, so it must stay.
+if not IS_WINDOWS:
+    os.fsync = sync_unless_on_disk
 
 # Tests must neither find the developer's admin keys, nodes and model files, nor leave their own in the home folder.
 for variable in ("SPIKEMESH_ADMIN_KEYS", "SPIKEMESH_NODES", "SPIKEMESH_FAMILIES", "XDG_CONFIG_HOME"):
@@ -137,4 +150,5 @@ def pytest_collection() -> None:
 def pytest_collection_finish() -> None:
     """Exclude torch and the collected tests, which live until exit, from garbage collection."""
     gc.freeze()
+    gc.set_threshold(50_000)  # The default of 700 makes the fast tests about 5 % slower.
     gc.enable()

@@ -335,13 +335,14 @@ class Import:
         return self.module.partition(".")[0]
 
 
-def find_imports(tree: ast.Module, module: str) -> Iterator[Import]:
-    """Yield the full name of every module that the file imports, including through `import_module("...")`.
+def find_imports(nodes: list[ast.AST], module: str) -> Iterator[Import]:
+    """Yield the full name of every module that a file imports, including through `import_module("...")`.
 
-    `module` is the file's package. Each imported name is appended to its module, because it may be a submodule.
+    `nodes` are all nodes of the file's syntax tree, and `module` is its package. Each imported name is appended to its
+    module, because it may be a submodule.
     """
-    in_functions = {id(node) for function in ast.walk(tree) if _is_function(function) for node in ast.walk(function)}
-    for node in ast.walk(tree):
+    functions = [node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)]
+    for node in nodes:
         match node:
             case ast.Import():
                 names = [alias.name for alias in node.names]
@@ -355,12 +356,13 @@ def find_imports(tree: ast.Module, module: str) -> Iterator[Import]:
                 names = [name]
             case _:
                 continue
+        is_lazy = any(_contains(function, node) for function in functions)
         for name in names:
-            yield Import(name, node.lineno, id(node) in in_functions)
+            yield Import(name, node.lineno, is_lazy)
 
 
-def _is_function(node: ast.AST) -> bool:
-    return isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
+def _contains(outer: ast.stmt | ast.expr, inner: ast.stmt | ast.expr) -> bool:
+    return outer.lineno <= inner.lineno <= outer.end_lineno
 
 
 def _dotted(node: ast.AST) -> str:
@@ -386,15 +388,15 @@ def find_violations(source: str, path: str) -> list[str]:
     layer = find_layer(".".join(parts))
     if layer is None:
         return [f"{path}: unknown subpackage {parts[0]!r}; add it to ARCHITECTURE.md and to LAYERS, or move the file"]
-    tree = ast.parse(source)
-    found = [*_import_violations(tree, layer, path), *_call_violations(tree, layer, path)]
+    nodes = list(ast.walk(ast.parse(source)))
+    found = [*_import_violations(nodes, layer, path), *_call_violations(nodes, layer, path)]
     return [f"{path}:{line}: {text}" for line, text in sorted(found)]
 
 
-def _import_violations(tree: ast.Module, layer: str, path: str) -> Iterator[tuple[int, str]]:
+def _import_violations(nodes: list[ast.AST], layer: str, path: str) -> Iterator[tuple[int, str]]:
     rule = LAYERS[layer]
     package = ".".join(("spikemesh", *Path(path).parts[:-1]))
-    for item in find_imports(tree, package):
+    for item in find_imports(nodes, package):
         if item.top in UNSAFE:
             yield item.line, f"imports {item.module}: it runs code from data, and no bytes from outside are trusted"
         elif item.top == "spikemesh":
@@ -429,9 +431,9 @@ def _stdlib_violations(item: Import, layer: str, path: str) -> Iterator[tuple[in
         yield item.line, f"{layer} imports asyncio: only node, transport and their callers are async"
 
 
-def _call_violations(tree: ast.Module, layer: str, path: str) -> Iterator[tuple[int, str]]:
-    aliases = _aliases(tree)
-    for node in ast.walk(tree):
+def _call_violations(nodes: list[ast.AST], layer: str, path: str) -> Iterator[tuple[int, str]]:
+    aliases = _aliases(nodes)
+    for node in nodes:
         if isinstance(node, ast.Attribute | ast.Name):
             head, _, rest = _dotted(node).partition(".")
             name = f"{aliases.get(head, head)}.{rest}".rstrip(".")
@@ -451,14 +453,14 @@ def _call_violations(tree: ast.Module, layer: str, path: str) -> Iterator[tuple[
         if isinstance(node, ast.keyword) and node.arg == "allow_pickle":
             yield node.value.lineno, "passes allow_pickle: no pickle is ever loaded"
         is_call = isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
-        if layer == "swarm.crdt" and is_call and node.func.id in IMPURE_CALLS and not _inside_hash(tree, node):
+        if layer == "swarm.crdt" and is_call and node.func.id in IMPURE_CALLS and not _inside_hash(nodes, node):
             yield node.lineno, f"crdt calls {node.func.id}: the merge is a function of its arguments and nothing else"
 
 
-def _aliases(tree: ast.Module) -> dict[str, str]:
+def _aliases(nodes: list[ast.AST]) -> dict[str, str]:
     """Map each local name to what it was imported as: np -> numpy, load -> torch.load."""
     names: dict[str, str] = {}
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Import):
             names.update((alias.asname, alias.name) for alias in node.names if alias.asname)
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
@@ -466,11 +468,10 @@ def _aliases(tree: ast.Module) -> dict[str, str]:
     return names
 
 
-def _inside_hash(tree: ast.Module, call: ast.Call) -> bool:
+def _inside_hash(nodes: list[ast.AST], call: ast.Call) -> bool:
     """Return whether `call` is inside a `__hash__` method, the only place where `hash` is allowed."""
     return any(
-        isinstance(node, ast.FunctionDef) and node.name == "__hash__" and call in ast.walk(node)
-        for node in ast.walk(tree)
+        isinstance(node, ast.FunctionDef) and node.name == "__hash__" and _contains(node, call) for node in nodes
     )
 
 
@@ -532,7 +533,8 @@ def build_import_graph() -> dict[str, set[str]]:
     graph: dict[str, set[str]] = {}
     for path in FILES:
         package = ".".join(("spikemesh", *Path(path).parts[:-1]))
-        found = find_imports(ast.parse((PACKAGE / path).read_text(encoding="utf-8")), package)
+        tree = ast.parse((PACKAGE / path).read_text(encoding="utf-8"))
+        found = find_imports(list(ast.walk(tree)), package)
         graph[path] = {file for item in found for file in _defining_file(item.module)} - {path}
     return graph
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -52,6 +53,7 @@ RETIRED = [
 """A pattern, the term to use instead, and the places where the pattern must not appear."""
 
 
+@cache
 def list_files(place: str) -> list[Path]:
     path = ROOT / place
     files = sorted(path.rglob("*")) if path.is_dir() else [path]
@@ -61,10 +63,12 @@ def list_files(place: str) -> list[Path]:
 @pytest.mark.parametrize(("pattern", "term", "places"), RETIRED, ids=[term for _, term, _ in RETIRED])
 def test_retired_word_is_not_used(pattern: str, term: str, places: tuple[str, ...]) -> None:
     word = re.compile(rf"(?<![a-z]){pattern}(?![a-z])", re.IGNORECASE)
+    # Searching a whole file without the word's boundaries is many times faster, and rules out nearly all files.
+    rough_word = re.compile(pattern, re.IGNORECASE)
+    files = [file for place in places for file in list_files(place) if rough_word.search(file.read_text())]
     uses = [
         f"{file.relative_to(ROOT)}:{number}"
-        for place in places
-        for file in list_files(place)
+        for file in files
         for number, line in enumerate(file.read_text().splitlines(), start=1)
         if word.search(line)
     ]

@@ -26,6 +26,9 @@ from tests.network.test_relay import with_public_relays
 
 pytestmark = pytest.mark.long
 
+GUEST_OPTIONS = ["--set=nice=0", "--max-load=10"]
+"""The test mostly waits for the network, so more steps would only take the CPU from other tests."""
+
 
 def count_credit(guest: NodeProcess) -> int:
     stats = guest.statistics()
@@ -77,8 +80,8 @@ def test_guests_find_an_aggregator_that_returns_with_another_address_and_relay(l
             relay.start()
             stack.callback(relay.kill)
         aggregator = make_node(homes[0], "--no-train", "--bind", "0.0.0.0:4433")
-        guest = make_node(homes[1], "--set=nice=0")
-        newcomer = make_node(homes[2], "--set=nice=0")
+        guest = make_node(homes[1], *GUEST_OPTIONS)
+        newcomer = make_node(homes[2], *GUEST_OPTIONS)
         swarm = stack.enter_context(LocalSwarm([aggregator, guest, newcomer]))
         aggregator.start(str(aggregator.folder.path))
         wait_for_home(east)

@@ -191,6 +191,7 @@ async def test_stopping_aggregator_publishes_what_it_has_and_continues_the_round
         assert guest.trainer.step - guest.num_credited_steps <= count_steps_per_round() / 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_second_aggregator", [False, True])
 async def test_killed_aggregator_costs_at_most_a_round_of_credit(
     mesh: Mesh, model: QuadraticModel, tmp_path: Path, has_second_aggregator: bool

@@ -142,6 +142,7 @@ def test_buffers_are_aligned_and_reused(page_offset: int) -> None:
     assert len(buffers(0, 100_000, page_offset=page_offset)) == 100_000
 
 
+@pytest.mark.long
 def test_ctrl_c_at_any_line_stops_all_threads() -> None:
     """An exception at the wrong line of `threading` leaves a lock held, for which another thread then waits forever."""
     command = [sys.executable, "-m", "tests.checkpoint.io.interrupt_everywhere"]

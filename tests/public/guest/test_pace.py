@@ -41,6 +41,7 @@ def test_only_failed_audits_in_a_row_slow_a_guest_down(outcomes: list[Rejection 
     assert pace.max_tokens < 1000 if is_limited else pace.max_tokens == math.inf
 
 
+@pytest.mark.long
 @pytest.mark.genesis(make_streaming_genesis())
 @pytest.mark.parametrize("max_steps", [10, 20])
 async def test_guest_whose_long_rounds_fail_contributes_with_shorter_ones_and_then_recovers(

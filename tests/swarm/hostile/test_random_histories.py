@@ -46,6 +46,9 @@ BROKEN_RULES: dict[str, tuple[str, Callable[..., Any]]] = {
 }
 """Functions in `spikemesh.swarm`, and what to replace them with. The model in tests/swarm/crdt breaks the others."""
 
+LATE_SEEDS = {"no sealer reseals": 32, "a reset may have a wrong sum": 62}
+"""The first history that exposes a rule, if it comes late. Trying it first saves time, and does nothing else."""
+
 
 @pytest.mark.long
 def test_no_history_breaks_an_invariant(caplog: pytest.LogCaptureFixture) -> None:
@@ -57,13 +60,13 @@ def test_no_history_breaks_an_invariant(caplog: pytest.LogCaptureFixture) -> Non
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("target", "broken"), BROKEN_RULES.values(), ids=BROKEN_RULES)
-def test_some_history_fails_if_a_rule_is_broken(
-    target: str, broken: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("rule", BROKEN_RULES)
+def test_some_history_fails_if_a_rule_is_broken(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    target, broken = BROKEN_RULES[rule]
     monkeypatch.setattr(f"spikemesh.swarm.{target}", broken)
+    first = LATE_SEEDS.get(rule, 0)
     with pytest.raises(InvariantViolation):
-        for seed in SEEDS:
+        for seed in (*SEEDS[first:], *SEEDS[:first]):
             # A broken rule may make a node refuse to sign its own manifest, before any invariant is checked.
             with contextlib.suppress(ModerationError):
                 run_random_history(seed)

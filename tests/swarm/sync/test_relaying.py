@@ -181,6 +181,7 @@ async def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -
         assert sum(transport.sent_bytes["blob"] for transport in transports) > sum(downloads) / 2
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("scaled_limits")
 async def test_aggregator_uploads_a_few_copies_and_fast_links_relay_more() -> None:
     """The sizes and times are those of `1b` in rounds of five minutes."""
