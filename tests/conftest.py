@@ -51,8 +51,8 @@ if IS_WINDOWS:
     ctypes.WinDLL("user32").GetDesktopWindow()
 
 
-def sync_unless_on_disk(fd: int, fsync: Callable[[int], None] = os.fsync) -> None:
-    """Replace `os.fsync`, without waiting for the disk. Pipes, devices and closed files fail as they always do."""
+def fsync_only_special_files(fd: int, fsync: Callable[[int], None] = os.fsync) -> None:
+    """Do nothing for a file or a folder. Pipes, devices and closed files fail as they do with `os.fsync`."""
     if stat.S_IFMT(os.fstat(fd).st_mode) not in (stat.S_IFREG, stat.S_IFDIR):
         fsync(fd)
 
@@ -60,7 +60,7 @@ def sync_unless_on_disk(fd: int, fsync: Callable[[int], None] = os.fsync) -> Non
 # Only a power cut could tell the difference, and the tests of power cuts record the calls of their own processes.
 # On Windows, the call also fails for a file that is not open for writing, so it must stay.
 if not IS_WINDOWS:
-    os.fsync = sync_unless_on_disk
+    os.fsync = fsync_only_special_files
 
 # Tests must neither find the developer's admin keys, nodes and model files, nor leave their own in the home folder.
 for variable in ("SPIKEMESH_ADMIN_KEYS", "SPIKEMESH_NODES", "SPIKEMESH_FAMILIES", "XDG_CONFIG_HOME"):
@@ -150,5 +150,5 @@ def pytest_collection() -> None:
 def pytest_collection_finish() -> None:
     """Exclude torch and the collected tests, which live until exit, from garbage collection."""
     gc.freeze()
-    gc.set_threshold(50_000)  # The default of 700 makes the fast tests about 5 % slower.
+    gc.set_threshold(50_000)  # The tests allocate many short-lived objects, and few of them form cycles.
     gc.enable()
