@@ -1,4 +1,4 @@
-"""An MkDocs hook that replaces each `<!-- planner: NAME -->` with a table of the planner's estimates for `10b`."""
+"""An MkDocs hook that replaces each `<!-- planner: NAME -->` with a table of estimates for `sparse-10b`."""
 
 import math
 import re
@@ -65,11 +65,16 @@ def render_saturation() -> str:
 
 
 def render_settings() -> str:
-    small = load_preset("25m")
+    small = load_preset("dense-25m")
     small_round_sequences = small.train.inner_steps * small.train.batch_size
-    short = {"train.inner_steps": small_round_sequences // load_preset("10b").train.batch_size}
+    short = {"train.inner_steps": small_round_sequences // load_preset("sparse-10b").train.batch_size}
     dense = {"outer.topk_fraction": small.outer.topk_fraction}
-    settings = {"`10b`": {}, "Updates of `25m`": dense, "Rounds of `25m`": short, "Both": short | dense}
+    settings = {
+        "`sparse-10b`": {},
+        "Updates of `dense-25m`": dense,
+        "Rounds of `dense-25m`": short,
+        "Both": short | dense,
+    }
     return _format_plans("settings", {name: _plan(overrides) for name, overrides in settings.items()})
 
 
@@ -112,7 +117,7 @@ TABLES = {
 
 
 def _plan(overrides: Mapping[str, object] = {}, **changes: float) -> RunPlan:
-    return plan_run(load_preset("10b", overrides), replace(SCENARIO, **changes))
+    return plan_run(load_preset("sparse-10b", overrides), replace(SCENARIO, **changes))
 
 
 def _format_minutes(seconds: float) -> str:

@@ -1,9 +1,9 @@
-"""Train and run the presets `1b` and `10b` on a CPU, and compare memory and disk with the planner's estimates.
+"""Train and run `sparse-1b` and `sparse-10b` on a CPU, and compare memory and disk with the planner's estimates.
 
-    device      GPU memory of `1b` at 8 x 512 tokens, from counting live tensors on torch's `meta` device.
-    device_10b  The same for `10b` at 1 x 512 tokens.
+    device      GPU memory of `sparse-1b` at 8 x 512 tokens, from counting live tensors on torch's `meta` device.
+    device_10b  The same for `sparse-10b` at 1 x 512 tokens.
     1b          A volunteer trains three rounds and is killed once, a second node follows, and its model is exported.
-    10b         The same with `10b`.
+    10b         The same with `sparse-10b`.
 
 The last two are private runs, and `readme_example` trains both presets in a public one. They need Linux, the Debian
 package `anarchism`, and up to 20 GB of memory and 45 GB of disk. No part runs on a GPU: use `spikemesh doctor --bench`
@@ -49,14 +49,14 @@ def run_worker(report: Report, preset: str, weight_formats: list[str]) -> None:
 
 
 PARTS = {
-    "device": partial(run_device, preset="1b", micro_batch=8),
-    "device_10b": partial(run_device, preset="10b", micro_batch=1),
-    "1b": partial(run_worker, preset="1b", weight_formats=["float", "int8", "int4"]),
-    "10b": partial(run_worker, preset="10b", weight_formats=["int4"]),
+    "device": partial(run_device, preset="sparse-1b", micro_batch=8),
+    "device_10b": partial(run_device, preset="sparse-10b", micro_batch=1),
+    "1b": partial(run_worker, preset="sparse-1b", weight_formats=["float", "int8", "int4"]),
+    "10b": partial(run_worker, preset="sparse-10b", weight_formats=["int4"]),
 }
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--preset", help="a preset to use instead of both 1b and 10b")
+    parser.add_argument("--preset", help="a preset to use instead of both sparse-1b and sparse-10b")
     return run_parts(__file__, parser, PARTS)

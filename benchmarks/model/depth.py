@@ -4,7 +4,7 @@ Both stages train on Python's standard library, on one core. Their runs are cach
 
     narrow   A model of width 48 must beat the same model with its blocks frozen. Both start from the same weights and
              read the same batches. They read bytes, and have no gate, memory or copy head. 20 minutes.
-    preset   `1b-deep` initializes, lowers its held-out loss in 20 small steps, and generates text. 8 minutes.
+    preset   `sparse-deep` initializes, lowers its held-out loss in 20 small steps, and generates text. 8 minutes.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ def run_narrow(report: Report) -> None:
 
 
 def run_preset(report: Report) -> None:
-    preset = load_preset("1b-deep", PRESET_SCHEDULE)
+    preset = load_preset("sparse-deep", PRESET_SCHEDULE)
     run = load_run(report, "preset", preset, measure_preset)
     report_training(report, preset, run)
     report.at_least("gain", run["loss_before"] - run["loss_after"], BPB, target=MIN_GAIN_BPB, note="before minus after")

@@ -1,4 +1,4 @@
-"""Ask a training node of `1b` for text through its dashboard, and compare its memory with what it has announced.
+"""Ask a training node of `sparse-1b` for text through its dashboard, and compare its memory with what it has announced.
 
 The node joins a run by ticket, and trains on the CPU. Memory is private memory, so this needs Linux.
 """
@@ -82,7 +82,7 @@ def measure_answer(report: Report, worker: NodeProcess, others: set[int | None])
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--preset", default="1b")
+    parser.add_argument("--preset", default="sparse-1b")
     report = Report(__file__, parser=parser)
     with tempfile.TemporaryDirectory(prefix="prompt-") as name:
         root = Path(name)

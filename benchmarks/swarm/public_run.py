@@ -8,7 +8,7 @@ The parts are:
     free_keys      the speedup of 16 guests while 64 keys with the computing of two guests attack (two hours)
     real_cards     the same with 16 keys that each have a guest's computing (40 minutes)
     one_fast_card  the same with one key that has the computing of all 16 (20 minutes)
-    one_pc         one aggregator on a home line with `1b`: 50 guests, a crowd of 200, a flood, a slow line (simulated)
+    one_pc         a home line's aggregator of `sparse-1b`: 50 guests, a crowd of 200, a flood, a slow line (simulated)
     delay          how late the guests' work comes back with that aggregator, and how many it carries (simulated)
     year           each node's disk and a newcomer's download after a year with 200 guests (extrapolated; seconds)
 

@@ -3,7 +3,7 @@
     plan  Plan the example. It must have a slot for each of 50 guests, last for days and need at most one epoch.
     1b    One aggregator and two guests train it for ten rounds, and one guest is killed. This takes 90 minutes.
           Pass `--set train.batch_size=8` on two cores, where a step of the preset's 64 sequences fills a whole round.
-    10b   A guest of the same run with `10b` takes three steps.
+    10b   A guest of the same run with `sparse-10b` takes three steps.
 
 All nodes are real processes on this machine's CPU. A loopback server stands in for the Hub, with files of the real
 shape and size. Each result lists what differs from the README. The benchmark needs Linux, 20 GB of memory and 50 GB of
@@ -70,7 +70,7 @@ NUM_STEPS = 3
 SHORTER_10B = "train.batch_size=4", "outer.fragments=1"
 """A whole batch would take a CPU a quarter of an hour. With one fragment, the steps are over before a cohort closes.
 
-The machine lacks the memory for an aggregator that screens `10b` beside a guest that trains it.
+The machine lacks the memory for an aggregator that screens `sparse-10b` beside a guest that trains it.
 """
 
 
@@ -277,7 +277,7 @@ def report_traffic(report: Report, raw: dict[str, Any], plan: RunPlan) -> None:
 
 
 def run_10b(report: Report) -> None:
-    example = read_example(report, "10b", SHORTER_10B)
+    example = read_example(report, "sparse-10b", SHORTER_10B)
     raw = measure(report, "10b", example, play_steps, NUM_STEPS)
     report_command(report, example)
     report_shortened(report, "one guest trains on the CPU, and is stopped before it sends its first update")
@@ -299,7 +299,7 @@ def run_10b(report: Report) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--books", type=Path, default=Path("build/data/books"), help="default: %(default)s")
-    parser.add_argument("--preset", help="a preset to use instead of both 1b and 10b")
+    parser.add_argument("--preset", help="a preset to use instead of both large ones")
     help_text = "override a value of the preset; can be repeated"
     parser.add_argument("--set", dest="assignments", action="append", default=[], metavar="NAME=VALUE", help=help_text)
     parser.add_argument("--round-s", type=float, help="the length of a round (default: the run's)")

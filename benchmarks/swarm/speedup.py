@@ -3,7 +3,7 @@
 The *speedup* is the time that one tuned AdamW worker needs for the swarm's loss, over the swarm's time. All steps count
 as equally long, and waiting counts as time. The swarms are emulated with the product's worker and aggregator code.
 Guests have one aggregator that screens them. They send eight fragments, with the delay that the simulator gives for 50
-guests of `1b` (`public_run --part delay`). The parts are:
+guests of `sparse-1b` (`public_run --part delay`). The parts are:
 
     short                16 members, and 4, 16 and 64 guests, for 20 rounds on `dict-gcide` (20 CPU minutes)
     spiking              1, 4 and 32 guests for 240 rounds on the books, with 0.2 M parameters (an hour)
@@ -52,7 +52,7 @@ from spikemesh.public.protocol import Rejection
 BPB = "bits per byte"
 
 WHOLE_MODEL_DELAY = 1.0
-"""The simulated delay of 50 guests of `1b` in version 3.0, which had no fragments."""
+"""The simulated delay of 50 guests of `sparse-1b` in version 3.0, which had no fragments."""
 
 SEEDS = (1, 2, 3)
 

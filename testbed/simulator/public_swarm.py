@@ -5,8 +5,8 @@ node's limits that are given in bytes. Four things do not shrink with the model,
 
 - A node requests four parts of 1 MiB from a peer at once. They share the link and so arrive together. Here, one request
   for a part of 4 MiB stands for them, and has their timeout.
-- The small model of `10b` has two chunks, not 10,386. A node that needs chunks downloads that many stand-ins of the
-  real size, which every node has that has caught up. It then gets the two chunks for free.
+- The small model of `sparse-10b` has two chunks, not 10,386. A node that needs chunks downloads that many stand-ins of
+  the real size, which every node has that has caught up. It then gets the two chunks for free.
 - A page of the history is as large as in the real run. Its download is one such stand-in.
 - A small aggregate has a large header, and encodes its positions badly. On the links, it has the real one's size.
 """
@@ -115,7 +115,7 @@ class Costs:
 
 
 ASSUMED_COSTS = Costs(close_s=240.0, merge_s=20.0)
-"""Round figures for `10b`. The part `delay` of the benchmark `public_run` measures real ones."""
+"""Round figures for `sparse-10b`. The part `delay` of the benchmark `public_run` measures real ones."""
 
 
 @dataclass(frozen=True, kw_only=True)

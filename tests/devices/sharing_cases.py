@@ -104,7 +104,7 @@ def test_trial_finds_each_cards_fastest_precision(model: Model, expected: str) -
 
 def test_slow_half_precision_is_used_if_nothing_else_fits() -> None:
     card.become(GTX_1660)
-    family, train, _ = load_preset("1b", {"train.seq_len": 4096})
+    family, train, _ = load_preset("sparse-1b", {"train.seq_len": 4096})
     smallest = DevicePlan(device="cuda", micro_batch=1, checkpointing=True, adafactor=True)
     leave_free((estimate_training_bytes(family, train, smallest) - 1e6) / USABLE_FRACTION)
     assert plan_training(family, train).precision == "fp16"
@@ -230,7 +230,7 @@ def draw_sequences(num_sequences: int, num_tokens: int) -> Any:
 @pytest.mark.parametrize("is_guest_first", [False, True])
 def test_aggregator_and_guest_of_1b_share_a_card_of_8_gb(is_guest_first: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the plans are made. The aggregator's claim belongs to this process's parent."""
-    family, train, _ = load_preset("1b")
+    family, train, _ = load_preset("sparse-1b")
     alone = plan_training(family, train)
     if is_guest_first:
         leave_free(room.measure_room("cuda") - estimate_training_bytes(family, train, alone))

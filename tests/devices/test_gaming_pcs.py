@@ -34,7 +34,7 @@ OPTIONS = ["--bind", "127.0.0.1:0", "--threads", "1", "--device", "cuda"]
 """A model this small would stay on the CPU by default."""
 MAX_LOAD = "--max-load=25"
 """Five guests that train without rest would leave no CPU for the nodes that restart."""
-KINDS = ["1b", "llama"] if IS_THOROUGH else ["1b"]
+KINDS = ["sparse-1b", "llama"] if IS_THOROUGH else ["sparse-1b"]
 """The scene does not depend on the family. `sharing_cases.py` trains a Llama on each card, without nodes."""
 SHORT_ROUNDS = {"train.batch_size": 2, "train.seq_len": 16, "train.warmup_steps": 8, "outer.round_s": 2.0}
 NARROW_1B = {
@@ -126,8 +126,8 @@ def create_run(kind: str, folder: Path) -> spikemesh.Run:
     text = folder / "text.txt"
     text.write_text(make_text(50_000), encoding="utf-8")
     options = {"data": text, "public": True, "tokens": 10**7}
-    if kind == "1b":
-        return spikemesh.create(folder / "organizer", preset="1b", overrides=SHORT_ROUNDS | NARROW_1B, **options)
+    if kind == "sparse-1b":
+        return spikemesh.create(folder / "organizer", preset="sparse-1b", overrides=SHORT_ROUNDS | NARROW_1B, **options)
     save_model(folder / "llama", "llama")
     overrides = SHORT_ROUNDS | {"train.learning_rate": 0.002}
     return spikemesh.create(folder / "organizer", model=folder / "llama", overrides=overrides, **options)

@@ -178,10 +178,10 @@ def test_init_from_takes_only_the_train_config_from_a_preset(
     trained: Any, tmp_path: Path, run: Run, from_file: bool
 ) -> None:
     source = trained.file if from_file else trained.folder.path
-    options = ("--preset", "1b", "--set", "model.surrogate_slope=0.75")
+    options = ("--preset", "sparse-1b", "--set", "model.surrogate_slope=0.75")
     assert run("init", tmp_path / "new", "--from", source, *options)[0] == 0
     genesis = RunFolder(tmp_path / "new").read_genesis()
-    assert [genesis.train, genesis.outer] == [config.to_dict() for config in load_preset("1b")[1:]]
+    assert [genesis.train, genesis.outer] == [config.to_dict() for config in load_preset("sparse-1b")[1:]]
     assert genesis.model == {**trained.genesis.model, "surrogate_slope": 0.75}
 
 
@@ -191,12 +191,12 @@ def test_init_from_file_uses_the_closest_preset(trained: Any, tmp_path: Path, ru
     assert RunFolder(tmp_path / "new").read_genesis().train == load_preset("tiny").train.to_dict()
     for name in PRESET_NAMES:
         assert find_closest_preset(load_preset(name, {"model.shuffle_seed": 5}).model) == name
-    assert find_closest_preset(load_preset("25m", {"model.d_model": 512}).model) == "25m"
+    assert find_closest_preset(load_preset("dense-25m", {"model.d_model": 256}).model) == "dense-25m"
 
 
 @pytest.mark.parametrize(
     ("preset", "seq_len", "expected_length"),
-    [("tiny", 32, 32), ("tiny", 65_536, 256), ("25m", 256, 256), ("1b", 256, 143)],
+    [("tiny", 32, 32), ("tiny", 65_536, 256), ("dense-25m", 256, 256), ("sparse-1b", 256, 143)],
 )
 def test_the_calibration_sample_is_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, preset: str, seq_len: int, expected_length: int
@@ -223,7 +223,7 @@ def test_every_preset_initializes_in_2_gb(preset: str) -> None:
 def test_init_without_enough_memory_writes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("spikemesh.utils.files.capacity.available_memory_bytes", lambda: 500_000_000)
     with pytest.raises(SpikemeshError, match=r"initializing this model would take 1\.\d+ GB"):
-        spikemesh.create(tmp_path / "run", preset="1b")
+        spikemesh.create(tmp_path / "run", preset="sparse-1b")
     assert not (tmp_path / "run").exists()
 
 

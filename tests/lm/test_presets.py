@@ -23,7 +23,7 @@ from tests.ui.cli.conftest import Run
 
 @pytest.mark.parametrize(
     ("name", "num_weights", "max_parameters"),
-    [("1b", 1.088e9, 106e6), ("1b-deep", 1.088e9, 110e6), ("10b", 1e10, 860e6)],
+    [("sparse-1b", 1.088e9, 106e6), ("sparse-deep", 1.088e9, 110e6), ("sparse-10b", 1e10, 860e6)],
 )
 def test_large_presets_have_the_promised_size(name: str, num_weights: float, max_parameters: float) -> None:
     config = load_preset(name).model
@@ -35,8 +35,16 @@ def test_large_presets_have_the_promised_size(name: str, num_weights: float, max
     assert vocabulary_parameters <= layout.num_parameters / 3
 
 
-def test_1b_deep_has_835_layers_of_binary_neurons() -> None:
-    config = load_preset("1b-deep").model
+@pytest.mark.parametrize(
+    ("name", "num_parameters"), [("dense-25m", 25e6), ("dense-85m", 85e6), ("dense-350m", 350e6), ("dense-1b", 1.088e9)]
+)
+def test_dense_presets_are_named_after_their_trainable_parameters(name: str, num_parameters: float) -> None:
+    layout = load_preset(name).model.layout
+    assert layout.num_weights == layout.num_parameters == pytest.approx(num_parameters, rel=0.05)
+
+
+def test_sparse_deep_has_835_layers_of_binary_neurons() -> None:
+    config = load_preset("sparse-deep").model
     assert len(config.layout.populations) == 835
     assert config.max_event == 1
 
@@ -134,8 +142,9 @@ INVALID_OPTIONS = [
     ("--set train.budget_tokens=5 --tokens 5", "tokens and train.budget_tokens set the same value"),
     ("--tokens 0", "a whole number of tokens from 1"),
     ("--tokens 25GB", "such as 500k"),
-    ("--preset large", "one of 10b, 1b, 1b-deep, 25m, nano, storybook, tiny, or pass"),
-    ("--preset .", "one of 10b, 1b, 1b-deep, 25m, nano, storybook, tiny, or pass"),
+    ("--preset large", "one of dense-1b, dense-25m, dense-350m, dense-85m, nano, sparse-10b, sparse-1b,"),
+    *((f"--preset {name}", f"unknown preset {name!r}") for name in ("25m", "1b", "1b-deep", "10b")),
+    ("--preset .", "sparse-deep, storybook, tiny, or pass"),
 ]
 
 

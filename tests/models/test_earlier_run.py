@@ -203,7 +203,7 @@ def test_a_preset_of_another_shape_causes_a_warning(
     spikemesh.create(tmp_path / "same", init_from=old, preset="tiny")
     spikemesh.create(tmp_path / "slow", init_from=old, preset=toml)
     assert not find_logged(caplog, Code.MODEL_SHAPE_KEPT)
-    code, out, _ = run("init", tmp_path / "large", "--from", "storybook", "--preset", "25m")
+    code, out, _ = run("init", tmp_path / "large", "--from", "storybook", "--preset", "dense-25m")
     assert code == 0 and "keeps the shape of storybook" in out and "without --from" in out
 
 

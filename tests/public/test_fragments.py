@@ -39,7 +39,7 @@ def test_fragments_cover_the_model_evenly(tensor_shapes: list[tuple[int, ...]], 
         assert fragment.tensor_spans[-1].stop == fragment.num_coordinates
 
 
-@pytest.mark.parametrize("preset", ["1b", "10b"])
+@pytest.mark.parametrize("preset", ["sparse-1b", "sparse-10b"])
 def test_the_matrices_of_the_large_presets_stay_whole(preset: str) -> None:
     family = load_preset(preset).family
     assert choose_num_fragments(family.num_parameters) == DEFAULT_FRAGMENTS

@@ -93,9 +93,9 @@ class Row(NamedTuple):
 
 
 ROWS = (
-    Row("1b_50", preset="1b", num_guests=50, round_s=ROUND_S, max_delay=0.2),
-    Row("1b_200", preset="1b", num_guests=200, round_s=ROUND_S, max_delay=0.4, has_flood=True),
-    Row("10b_150", preset="10b", num_guests=150, round_s=None, max_delay=0.4),
+    Row("1b_50", preset="sparse-1b", num_guests=50, round_s=ROUND_S, max_delay=0.2),
+    Row("1b_200", preset="sparse-1b", num_guests=200, round_s=ROUND_S, max_delay=0.4, has_flood=True),
+    Row("10b_150", preset="sparse-10b", num_guests=150, round_s=None, max_delay=0.4),
 )
 
 
@@ -312,7 +312,9 @@ def report_pace(report: Report, name: str, result: Measurement, max_delay: float
 def report_audit(report: Report, preset: Preset) -> None:
     claimed_tokens = round(ROUND_S * guess_tokens_per_s(preset.family.num_parameters, GPU_FLOP_PER_S))
     times = measure_audit(preset, DEFAULT_FRAGMENTS, claimed_tokens)
-    report.record("audit.window", times.window_tokens, "tokens", note=f"for a claim of {claimed_tokens:,} with `1b`")
+    report.record(
+        "audit.window", times.window_tokens, "tokens", note=f"for a claim of {claimed_tokens:,} with `sparse-1b`"
+    )
     for name in ("decoding_s", "orthogonalizing_s", "pair_s"):
         report.record(f"audit.{name}", getattr(times, name), "s", note="of CPU time on this machine")
     cpu_s = times.decoding_s + times.orthogonalizing_s + MEAN_PAIRS * times.pair_s
@@ -322,17 +324,17 @@ def report_audit(report: Report, preset: Preset) -> None:
 
 
 def measure_delay(report: Report) -> None:
-    preset = load_preset("1b")
+    preset = load_preset("sparse-1b")
     report.begin("the costs of computing")
     with tempfile.TemporaryDirectory() as folder:
         costs, temporary_bytes = measure_host_costs(preset, DEFAULT_FRAGMENTS, Path(folder))
-    note = "per fragment of `1b` on this machine; `10b` is scaled by its size"
+    note = "per fragment of `sparse-1b` on this machine; `sparse-10b` is scaled by its size"
     for name in ("close_s", "close_s_per_update", "merge_s", "publish_s", "rebase_s"):
         report.record(f"costs.{name}", getattr(costs, name), "s", note=note)
     gradient_s, loss_test_s = estimate_passes(preset)
-    report.record("costs.gradient_s", gradient_s, "s", note="per round of `1b`, estimated for a GPU")
-    report.record("costs.loss_test_s", loss_test_s, "s", note="per fragment of `1b`, estimated for a GPU")
-    note = f"per round, at an aggregator of `1b` with {LARGE_COHORT} guests whose fragments arrive in time"
+    report.record("costs.gradient_s", gradient_s, "s", note="per round of `sparse-1b`, estimated for a GPU")
+    report.record("costs.loss_test_s", loss_test_s, "s", note="per fragment of `sparse-1b`, estimated for a GPU")
+    note = f"per round, at an aggregator of `sparse-1b` with {LARGE_COHORT} guests whose fragments arrive in time"
     report.at_most("temporary_files", temporary_bytes / 1e9, "GB", target=MAX_TEMPORARY_GB, note=note)
     report_audit(report, preset)
 

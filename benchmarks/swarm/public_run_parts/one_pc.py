@@ -1,4 +1,4 @@
-"""Simulate a public run of `1b` whose only aggregator is a home PC, with rounds of five minutes.
+"""Simulate a public run of `sparse-1b` whose only aggregator is a home PC, with rounds of five minutes.
 
 The aggregator has 100 Mbit/s down and 20 up. In the steady run, it also trains as a member. The guests' links are those
 of `GUEST_LINKS`.
@@ -43,9 +43,9 @@ from testbed.simulator.public_swarm import ASSUMED_COSTS, NUM_PARAMETERS, SCALE,
 
 GB_PER_DAY = "GB per day"
 ROUND_S = 300.0
-PRESET = load_preset("1b", {"outer.round_s": ROUND_S})
+PRESET = load_preset("sparse-1b", {"outer.round_s": ROUND_S})
 MEMBER_ROUND_S = 113.0
-"""The length of a member's round of `1b`, as `plan` estimates it."""
+"""The length of a member's round of `sparse-1b`, as `plan` estimates it."""
 
 GUEST_LINKS = (Link(25, 5), Link(50, 10), Link(50, 10), Link(100, 20), Link(250, 40))
 SLOW_LINK = Link(16, 1)

@@ -32,7 +32,8 @@ from spikemesh.swarm.store.index import FILE_NAME as INDEX_FILE_NAME
 from testbed.sealing import seal_tail
 from testbed.simulator.fixtures import ADMIN_KEY, GENESIS, THETA0, make_aggregate_update, make_entry
 
-PRESETS = "1b", "storybook"
+PRESETS = {"1b": "sparse-1b", "storybook": "storybook"}
+"""The presets by the prefix of their rows."""
 NUM_GUESTS = 200
 NUM_MEASURED_PAGES = 6
 BLOCK_BYTES = 4096
@@ -57,8 +58,8 @@ class Year(NamedTuple):
 
 
 def measure_year(report: Report) -> None:
-    for name in PRESETS:
-        genesis = describe_default_run(name)
+    for name, preset in PRESETS.items():
+        genesis = describe_default_run(preset)
         roster = Roster.initial(genesis, compute_run_id(genesis))
         with tempfile.TemporaryDirectory(prefix="spikemesh-year-") as folder:
             page = measure_page(Path(folder), genesis.num_fragments)

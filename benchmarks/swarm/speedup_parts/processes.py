@@ -34,6 +34,7 @@ from spikemesh.swarm.crdt.aggregates import compute_round_s
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess, have_converged
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY
 from spikemesh.utils.units import nats_to_bits
+from testbed import MID_PRESET
 from testbed.network.lab import PUBLIC_PORT
 from testbed.network.lab import Lab as Network
 from testbed.volunteers.public_run import (
@@ -46,7 +47,6 @@ from testbed.volunteers.public_run import (
     wait_until,
 )
 
-PRESET = "25m"
 OVERRIDES = {"model.d_ff": 1408, "train.batch_size": 2, "train.seq_len": 64, "train.budget_tokens": 300_000}
 """This has 10 M parameters, and steps so small that six guests on one core each take several per fragment."""
 
@@ -88,7 +88,7 @@ def measure_processes(report: Report, _lab: Lab) -> None:
         theta0 = read_initial_tensors(folder.path, genesis, [INITIAL_WEIGHTS_KEY])[INITIAL_WEIGHTS_KEY]
         family = read_family(genesis)
 
-    _, config, outer_config = load_preset(PRESET, OVERRIDES)
+    _, config, outer_config = load_preset(MID_PRESET, OVERRIDES)
     round_steps = round(_find_round_tokens(aggregates) / (config.batch_size * config.seq_len))
     task = Task(family, theta0, corpus, config.replace(inner_steps=round_steps), outer_config)
     report.begin("the emulation")
@@ -144,7 +144,7 @@ def _train_processes(root: Path, data: Path) -> RealRun:
         network.set_faults(delay_s=ONE_WAY_LATENCY_S)
 
         settings = [f"--set={name}={value}" for name, value in OVERRIDES.items()]
-        run_command("init", aggregator.folder.path, "--preset", PRESET, "--public", "--data", data, *settings)
+        run_command("init", aggregator.folder.path, "--preset", MID_PRESET, "--public", "--data", data, *settings)
         for guest in guests:  # A run on a local file is not audited, and so takes only invited guests.
             path = guest.folder.path
             run_command("admin invite", aggregator.folder.path, path.name, "--guest", create_key(path))

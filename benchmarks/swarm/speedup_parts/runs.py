@@ -28,7 +28,7 @@ PRIVATE_BYTES = 1 << 20
 """The aggregators screen on the end of the training text, which no worker then trains on."""
 
 SIMULATED_DELAY = 0.14
-"""The delay of 50 guests of `1b` in rounds of five minutes (`public_run --part delay`), rounded up."""
+"""The delay of 50 guests of `sparse-1b` in rounds of five minutes (`public_run --part delay`), rounded up."""
 
 Overrides = Mapping[str, float | str]
 Result = Mapping[str, Any]

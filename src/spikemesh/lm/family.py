@@ -32,6 +32,7 @@ from spikemesh.lm.train.pass_memory import Activations, estimate_dense_pass_byte
 from spikemesh.utils.config import BaseConfig
 from spikemesh.utils.coordinates import LrMultiplier, TensorSpec, Vector, is_finite, iter_spans
 from spikemesh.utils.files.capacity import require_memory
+from spikemesh.utils.units import format_model_size
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -354,9 +355,7 @@ def export_tokenizer(family: Family, out: Path) -> None:
 
 
 def describe_size(family: Family) -> str:
-    if family.hooks.num_weights == family.num_parameters:
-        return f"{family.num_parameters:,} parameters"
-    return f"{family.hooks.num_weights:,} weights, of which {family.num_parameters:,} are trainable"
+    return format_model_size(family.num_parameters, family.hooks.num_weights)
 
 
 def list_lr_multipliers(family: Family, train: TrainConfig) -> list[LrMultiplier]:

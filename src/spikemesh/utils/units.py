@@ -108,3 +108,10 @@ class LossUnit:
 
 UNKNOWN_LOSS_UNIT = LossUnit()
 BITS_PER_BYTE = LossUnit("bits per byte", "bpb", nats_to_bits(1.0))
+
+
+def format_model_size(num_parameters: int, num_weights: int) -> str:
+    """Format a model's number of trainable parameters. A sparse model also gets its number of weights."""
+    if num_weights == num_parameters:
+        return f"{num_parameters:,} parameters"
+    return f"{num_parameters:,} trainable parameters ({num_weights:,} weights with the zeros)"

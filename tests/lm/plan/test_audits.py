@@ -41,7 +41,7 @@ def test_the_lottery_audits_as_often_as_a_plan_expects() -> None:
     assert 200 * len(keys) / num_audits == pytest.approx(ROUNDS_PER_AUDIT, rel=0.08)
 
 
-@pytest.mark.parametrize("name", ["nano", "25m", "1b"])
+@pytest.mark.parametrize("name", ["nano", "dense-25m", "sparse-1b"])
 def test_an_audit_downloads_the_pieces_that_its_windows_need(name: str) -> None:
     audit = plan(name, 50, REMOTE).audit
     train = load_preset(name).train
@@ -55,17 +55,17 @@ def test_an_audit_downloads_the_pieces_that_its_windows_need(name: str) -> None:
 
 @pytest.mark.parametrize("dataset", [LOCAL, estimate_plain_dataset(MAX_MEMORY_BYTES), None])
 def test_a_local_or_small_dataset_costs_audits_time_but_no_traffic(dataset: DatasetEstimate | None) -> None:
-    audited = plan("1b", 50, dataset)
-    believed = plan("1b", 50, dataset, can_audit_dataset=False)
+    audited = plan("sparse-1b", 50, dataset)
+    believed = plan("sparse-1b", 50, dataset, can_audit_dataset=False)
     assert audited.aggregator.download_bytes_per_s == believed.aggregator.download_bytes_per_s
     assert audited.aggregator.time_share > believed.aggregator.time_share
     assert audited.delay.total_s > believed.delay.total_s
 
 
 def test_audits_leave_one_home_pc_its_slots() -> None:
-    crowd = plan("1b", 200, REMOTE, round_s=300)
+    crowd = plan("sparse-1b", 200, REMOTE, round_s=300)
     assert crowd.num_waiting == 0 and not crowd.aggregator.is_stretched
-    large = plan("10b", 150, REMOTE)
+    large = plan("sparse-10b", 150, REMOTE)
     assert large.num_waiting == 0 and large.timing.round_s <= 50 * 60
 
 
@@ -81,13 +81,13 @@ def test_the_default_round_of_a_small_model_has_room_for_its_audits(link: Link) 
 
 
 def test_assigned_text_costs_a_guest_more_disk_space_and_traffic() -> None:
-    assigned = plan("1b", 50, REMOTE)
-    streamed = plan("1b", 50, REMOTE, can_audit_dataset=False)
+    assigned = plan("sparse-1b", 50, REMOTE)
+    streamed = plan("sparse-1b", 50, REMOTE, can_audit_dataset=False)
     assert assigned.disk_bytes > streamed.disk_bytes
     assert assigned.data_traffic_bytes > streamed.data_traffic_bytes
 
 
 def test_plan_shows_what_audits_download(run: Run) -> None:
-    command = "plan", "--public", "--preset", "1b"
+    command = "plan", "--public", "--preset", "sparse-1b"
     assert "8.39 MB of the dataset each" in run(*command, "--data-gb", "1000")[1]
     assert "not included" in run(*command)[1]

@@ -51,8 +51,8 @@ def test_a_guest_uses_its_monthly_traffic_with_any_number_of_aggregators(
 
 
 def test_one_home_pc_has_slots_for_a_large_swarm() -> None:
-    assert plan("1b", 200, round_s=300).num_waiting == 0
-    large = plan("10b", 150)
+    assert plan("sparse-1b", 200, round_s=300).num_waiting == 0
+    large = plan("sparse-10b", 150)
     assert large.num_waiting == 0 and large.timing.round_s <= 50 * 60
 
 
@@ -63,16 +63,16 @@ def test_an_aggregators_upload_does_not_grow_with_its_guests() -> None:
 
 @pytest.mark.parametrize("link", [Link(10, 10), Link(100, 1), Link(100, 20, monthly_gb=500)])
 def test_rounds_are_just_long_enough_for_the_expected_guests(link: Link) -> None:
-    result = plan("1b", 80, link)
+    result = plan("sparse-1b", 80, link)
     assert result.num_waiting == 0
-    assert plan("1b", 80, link, round_s=0.99 * result.timing.round_s).num_waiting > 0
+    assert plan("sparse-1b", 80, link, round_s=0.99 * result.timing.round_s).num_waiting > 0
 
 
 def test_rounds_leave_a_slow_aggregator_its_time() -> None:
     """A member's round sets the size of the aggregator's sample."""
-    configs = load_preset("1b", {"train.inner_steps": 8192})
+    configs = load_preset("sparse-1b", {"train.inner_steps": 8192})
     aggregator = plan_run(configs, Scenario(num_workers=50, mbit=10, is_public=True)).aggregator
-    assert not aggregator.is_stretched and aggregator.round_s > plan("1b", 50).aggregator.round_s
+    assert not aggregator.is_stretched and aggregator.round_s > plan("sparse-1b", 50).aggregator.round_s
 
 
 def test_a_tiny_model_has_short_rounds_only_in_a_short_run() -> None:
@@ -118,7 +118,7 @@ def test_init_refuses_limits_that_are_invalid_or_unused(run: Run, tmp_path: Path
 
 
 def test_plan_shows_what_a_monthly_limit_costs(run: Run) -> None:
-    command = "plan", "--public", "--preset", "1b", "--tokens", "60B", "--monthly-gb", "1500"
+    command = "plan", "--public", "--preset", "sparse-1b", "--tokens", "60B", "--monthly-gb", "1500"
     out = run(*command)[1]
     unlimited, limited = re.search(r"without the limit .* about ([\d.]+) instead of ([\d.]+)", out).groups()
     assert float(unlimited) > float(limited) and "would wait" not in out

@@ -37,12 +37,13 @@ from spikemesh.swarm.crdt.aggregates import (
 from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.roles.sealer import SEAL_DELTAS
 from spikemesh.ui.cli.commands.plan import GUEST_MBIT
+from testbed import MID_PRESET
 from tests.ui.cli.conftest import Run
 
 RESULTS = Path(__file__).parents[3] / "benchmarks" / "results"
 
 SHORT_ROUNDS = {"outer.round_s": 1141}
-"""The rounds of `10b` with which the figures in docs/findings.md were measured. The default ones are longer."""
+"""The rounds of `sparse-10b` with which the figures in docs/findings.md were measured. The default ones are longer."""
 
 BIGRAMS = """
 import spikemesh, torch
@@ -56,7 +57,7 @@ REMOTE = estimate_plain_dataset(10**12)
 """The dataset from which the simulated audits download."""
 
 
-def plan(preset: str = "10b", overrides: Mapping[str, object] = {}, **changes: object) -> RunPlan:
+def plan(preset: str = "sparse-10b", overrides: Mapping[str, object] = {}, **changes: object) -> RunPlan:
     scenario = Scenario(**{"num_workers": 200, "mbit": 50, "keep_gb": 4, "link": FAST_LINK, **changes})
     return plan_run(load_preset(preset, overrides), scenario)
 
@@ -92,7 +93,7 @@ def test_more_workers_spend_the_budget_sooner_only_until_saturation() -> None:
 
 def test_the_budget_sets_the_duration_and_the_amount_of_text() -> None:
     options = {"tokens_per_s": 1000, "num_workers": 1, "dataset": estimate_plain_dataset(10**12)}
-    result = plan("1b", {"train.budget_tokens": 10**10}, **options)
+    result = plan("sparse-1b", {"train.budget_tokens": 10**10}, **options)
     assert result.timing.duration_s == pytest.approx(10**10 / 1000, rel=0.01)
     assert result.text_bytes == 4 * 10**10
     assert result.timing.bytes_per_s == pytest.approx(result.text_bytes / result.timing.duration_s, rel=0.001)
@@ -151,7 +152,7 @@ def test_the_admin_may_be_away_until_the_budget_is_full() -> None:
     )
 
 
-@pytest.mark.parametrize("preset", ["1b", "1b-deep", "10b"])
+@pytest.mark.parametrize("preset", ["sparse-1b", "sparse-deep", "sparse-10b"])
 def test_large_presets_suit_200_workers_at_home(preset: str) -> None:
     """On a slow connection, they still suit 100."""
     assert plan(preset, mbit=20).timing.max_workers["network"] > 100
@@ -159,7 +160,7 @@ def test_large_presets_suit_200_workers_at_home(preset: str) -> None:
     assert plan(preset, {"outer.topk_fraction": 0.25}, mbit=20).timing.bottleneck == "network"
 
 
-@pytest.mark.parametrize(("name", "device", "tokens_per_s"), [("nano", "cpu", 13_000), ("10b", "cuda", 2400)])
+@pytest.mark.parametrize(("name", "device", "tokens_per_s"), [("nano", "cpu", 13_000), ("sparse-10b", "cuda", 2400)])
 def test_the_plan_and_a_new_node_share_one_rule_of_thumb(name: str, device: str, tokens_per_s: int) -> None:
     family, train, _ = load_preset(name)
     dataset = estimate_plain_dataset(10**9)
@@ -176,7 +177,7 @@ def test_an_aggregator_needs_main_memory_for_a_copy_of_the_model() -> None:
 
 
 def test_command_prints_a_plan_and_marks_its_inputs(run: Run) -> None:
-    command = "plan", "--preset", "10b", "--workers", "5000", "--tokens", "20B", "--data-gb", "100"
+    command = "plan", "--preset", "sparse-10b", "--workers", "5000", "--tokens", "20B", "--data-gb", "100"
     code, out, _ = run(*command)
     words = " ".join(out.split())
     assert code == 0 and "bottleneck network" in words and "never catches up" in words
@@ -206,19 +207,21 @@ def test_a_guests_round_is_set_by_time() -> None:
     fast = plan(tokens_per_s=8000, **options)
     assert default.timing.round_s == fast.timing.round_s == compute_default_round_s(default.size.num_parameters, 3)
     assert fast.round_tokens == pytest.approx(4 * default.round_tokens)
-    assert plan("10b", {"train.inner_steps": 7}, tokens_per_s=2000, **options).timing == default.timing
+    assert plan("sparse-10b", {"train.inner_steps": 7}, tokens_per_s=2000, **options).timing == default.timing
 
-    longer = plan("10b", {"outer.round_s": 2 * default.timing.round_s}, tokens_per_s=2000, **options)
+    longer = plan("sparse-10b", {"outer.round_s": 2 * default.timing.round_s}, tokens_per_s=2000, **options)
     assert longer.num_rounds == pytest.approx(default.num_rounds / 2, abs=1)
     assert longer.timing.download_bytes_per_day == pytest.approx(default.timing.download_bytes_per_day / 2)
 
-    stretched = plan("10b", {"outer.round_s": 10}, **options)
+    stretched = plan("sparse-10b", {"outer.round_s": 10}, **options)
     assert stretched.aggregator.is_stretched and not default.aggregator.is_stretched
     assert stretched.aggregator.time_share == CLOSING_SHARE and stretched.timing.round_s > 10
 
 
 def test_a_guest_trains_on_no_more_than_an_update_may_claim() -> None:
-    capped = plan("10b", {"train.budget_tokens": 4_000_000 * MIN_UPDATES_PER_BUDGET}, is_public=True, tokens_per_s=9000)
+    capped = plan(
+        "sparse-10b", {"train.budget_tokens": 4_000_000 * MIN_UPDATES_PER_BUDGET}, is_public=True, tokens_per_s=9000
+    )
     assert capped.is_capped and capped.round_tokens == 4_000_000
     assert not plan(is_public=True).is_capped
 
@@ -227,7 +230,9 @@ def test_a_guest_trains_on_no_more_than_an_update_may_claim() -> None:
 @pytest.mark.parametrize("options", [(), ("--public", "--aggregators", "3", "--set", "outer.round_s=1141")])
 def test_following_the_warning_of_too_few_rounds_ends_it(run: Run, num_workers: int, options: tuple[str, ...]) -> None:
     def print_plan(workers: object, tokens: object, *more: str) -> str:
-        return run("plan", "--preset", "10b", "--workers", str(workers), "--tokens", str(tokens), *options, *more)[1]
+        return run(
+            "plan", "--preset", "sparse-10b", "--workers", str(workers), "--tokens", str(tokens), *options, *more
+        )[1]
 
     budget = num_workers * 250_000_000
     warning = re.search(r"wasted.* to about (\S+) tokens.* at most (\d+) workers", print_plan(num_workers, budget))
@@ -267,7 +272,9 @@ def test_the_estimated_speedup_passes_through_the_measured_ones_and_never_exceed
     assert estimate_speedup(10, 100, 100.0) >= 1
 
 
-@pytest.mark.parametrize(("row", "preset"), [("1b_50", "1b"), ("1b_200", "1b"), ("10b_150", "10b")])
+@pytest.mark.parametrize(
+    ("row", "preset"), [("1b_50", "sparse-1b"), ("1b_200", "sparse-1b"), ("10b_150", "sparse-10b")]
+)
 def test_the_estimated_delay_matches_the_simulator(row: str, preset: str) -> None:
     """If this fails after the benchmark has run again, fit the constants of `lm/plan/delay.py` to it."""
     measured = read_results("public_run.delay")
@@ -283,7 +290,7 @@ def test_the_estimated_delay_matches_the_simulator(row: str, preset: str) -> Non
 def test_fragments_and_faster_uplinks_shorten_the_delay_and_raise_the_speedup() -> None:
     def plan_1b(num_fragments: int, mbit: float) -> RunPlan:
         overrides = {"outer.round_s": 300, "outer.fragments": num_fragments, "train.budget_tokens": 10**11}
-        return plan("1b", overrides, is_public=True, num_workers=50, mbit=mbit, link=HOME_LINK)
+        return plan("sparse-1b", overrides, is_public=True, num_workers=50, mbit=mbit, link=HOME_LINK)
 
     slow = plan_1b(1, 10)
     for better in (plan_1b(8, 10), plan_1b(1, 50)):
@@ -295,10 +302,13 @@ def test_one_aggregator_is_enough_for_a_few_guests_of_a_small_model() -> None:
 
 
 def test_guests_without_a_slot_do_not_shorten_a_run() -> None:
-    crowded = plan("10b", SHORT_ROUNDS, is_public=True, link=Link(10, 10))
+    crowded = plan("sparse-10b", SHORT_ROUNDS, is_public=True, link=Link(10, 10))
     num_slots = crowded.aggregator.num_slots
     assert crowded.num_waiting == 200 - num_slots > 0 and crowded.aggregator.slowdown == 1
-    assert crowded.timing == plan("10b", SHORT_ROUNDS, is_public=True, link=Link(10, 10), num_workers=num_slots).timing
+    assert (
+        crowded.timing
+        == plan("sparse-10b", SHORT_ROUNDS, is_public=True, link=Link(10, 10), num_workers=num_slots).timing
+    )
 
 
 @pytest.mark.parametrize("slow", [{"link": Link(16, 1)}, {"link": Link(1, 16)}, {"mbit": 0.5}])
@@ -309,7 +319,7 @@ def test_a_connection_that_cannot_keep_up_lengthens_a_public_run(slow: dict[str,
 
 def test_the_plan_of_one_pc_matches_the_simulator() -> None:
     aggregator = plan(
-        "1b", {"outer.round_s": 300}, is_public=True, num_workers=50, link=HOME_LINK, dataset=REMOTE
+        "sparse-1b", {"outer.round_s": 300}, is_public=True, num_workers=50, link=HOME_LINK, dataset=REMOTE
     ).aggregator
     assert 200 <= aggregator.num_slots == read_results("public_run.one_pc")["crowd.slots"]
     measured = read_results("public_run.delay")
@@ -320,11 +330,11 @@ def test_the_plan_of_one_pc_matches_the_simulator() -> None:
 
 def test_the_plan_of_a_small_run_matches_the_real_processes() -> None:
     measured = read_results("readme_example.1b")
-    budget_tokens = 2 * round(measured["rounds"]) * load_preset("1b").train.round_tokens
-    result = plan("1b", {"train.budget_tokens": budget_tokens}, is_public=True, num_workers=2, link=HOME_LINK)
+    budget_tokens = 2 * round(measured["rounds"]) * load_preset("sparse-1b").train.round_tokens
+    result = plan("sparse-1b", {"train.budget_tokens": budget_tokens}, is_public=True, num_workers=2, link=HOME_LINK)
     aggregator = result.aggregator
     # The measured run never held two large sealed sums at once.
-    sum_bytes = estimate_footprint(load_preset("1b")).as_aggregate(1).estimate_snapshot_bytes(result.num_rounds)
+    sum_bytes = estimate_footprint(load_preset("sparse-1b")).as_aggregate(1).estimate_snapshot_bytes(result.num_rounds)
     estimates = {
         "guest.upload": result.upload_bytes,
         "aggregator.upload": aggregator.round_s * aggregator.upload_bytes_per_s,
@@ -336,7 +346,7 @@ def test_the_plan_of_a_small_run_matches_the_real_processes() -> None:
 
 
 def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warnings(run: Run) -> None:
-    command = "plan", "--public", "--preset", "25m", "--workers", "50", "--set", "outer.round_s=5"
+    command = "plan", "--public", "--preset", MID_PRESET, "--workers", "50", "--set", "outer.round_s=5"
     out = run(*command)[1]
     assert (
         "would wait" in out and "would wait" not in run(*command, "--set", re.search(r"outer.round_s=\d+", out)[0])[1]
@@ -346,7 +356,7 @@ def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warning
 
 def test_the_plan_of_a_public_run_matches_the_simulator() -> None:
     """docs/findings.md names the command and the commit."""
-    result = plan("10b", SHORT_ROUNDS, is_public=True, num_aggregators=3)
+    result = plan("sparse-10b", SHORT_ROUNDS, is_public=True, num_aggregators=3)
     assert result.timing.download_bytes_per_day / 1e9 == pytest.approx(27.0, rel=0.1)
     assert 86_400 * result.aggregator.download_bytes_per_s / 1e9 == pytest.approx(532, rel=0.15)
 
@@ -354,18 +364,18 @@ def test_the_plan_of_a_public_run_matches_the_simulator() -> None:
 def test_an_aggregators_costs_are_near_those_that_were_measured() -> None:
     """docs/findings.md names the command and the commit. That aggregator did not audit."""
     overrides = {**SHORT_ROUNDS, "outer.fragments": 1}
-    whole_model = plan("10b", overrides, is_public=True, can_audit_dataset=False, num_aggregators=3)
+    whole_model = plan("sparse-10b", overrides, is_public=True, can_audit_dataset=False, num_aggregators=3)
     assert whole_model.aggregator.time_share == pytest.approx(0.212, rel=0.15)
     assert estimate_host_s(1, 1, 0) == pytest.approx(91e-9, rel=0.15)
     # That aggregator had its sums, the remainder, the gradient, its trials and its cohorts on disk.
-    preset = load_preset("10b")
+    preset = load_preset("sparse-10b")
     memory_bytes = FOLLOWER_PROCESS_BYTES + estimate_aggregation_memory_bytes(preset, cohort_updates=0)
     memory_bytes -= estimate_aggregator_sum_bytes(preset.family.num_parameters)
     assert memory_bytes - 4 * (2 + 6 / 8) * preset.family.num_parameters == pytest.approx(845e6, rel=0.15)
 
 
 def test_command_plans_a_public_run(run: Run) -> None:
-    command = "plan", "--preset", "10b", "--workers", "200"
+    command = "plan", "--preset", "sparse-10b", "--workers", "200"
     code, out, _ = run(*command, "--public", "--link", "1/1", "--set", "outer.round_s=1141")
     assert code == 0 and "Each aggregator" in out and "cannot keep up" in out
     assert "inner_steps" not in out
@@ -394,9 +404,9 @@ def test_command_plans_a_dense_model_from_its_file(run: Run, tmp_path: Path) -> 
     path = tmp_path / "bigrams.py"
     path.write_text(BIGRAMS)
     code, out, _ = run("plan", "--model", path, "--set", "model.vocab_size=300", "--public")
-    assert code == 0 and "90,000 parameters" in out and "far more than for a sparse model" in out
+    assert code == 0 and "90,000 parameters" in out
     assert "doctor --bench --model" in out and "trainable" not in out and "neurons" not in out
-    assert "would send 12.8 times as much" in run("plan", "--preset", "1b")[1]
+    assert "would send 12.8 times as much" in run("plan", "--preset", "sparse-1b")[1]
 
     broken = tmp_path / "broken.py"
     broken.write_text(BIGRAMS.replace("Embedding", "Linear"))

@@ -15,13 +15,14 @@ from spikemesh.models.spiking.model.file_format import save_weights
 from spikemesh.models.spiking.size import count_operations, estimate_spiking_size
 from spikemesh.run.costs.capacity import Footprint
 from spikemesh.utils.units import format_bytes
+from testbed import MID_PRESET
 from tests.ui.cli.conftest import Run
 
 ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.parametrize(
-    ("name", "overrides"), [("tiny", {}), ("nano", {}), ("25m", {"model.d_model": 320, "model.d_ff": 512})]
+    ("name", "overrides"), [("tiny", {}), ("nano", {}), (MID_PRESET, {"model.d_model": 320, "model.d_ff": 512})]
 )
 def test_estimate_matches_the_built_model(name: str, overrides: dict[str, int], tmp_path: Path) -> None:
     preset = load_preset(name, overrides)

@@ -38,7 +38,7 @@ class Machine:
 
     def plan(
         self,
-        preset: str = "1b",
+        preset: str = "sparse-1b",
         batch_size: int = 8,
         choose: Callable[..., DevicePlan] = plan_training,
         **options: object,
@@ -71,25 +71,25 @@ class Machine:
 @pytest.mark.parametrize(
     ("machine", "preset", "expected"),
     [
-        (Machine(gpu="cuda"), "1b", "cuda, fp16, micro-batch 8"),
-        (Machine(gpu="cuda", capability=(8, 0)), "1b", "cuda, bf16, micro-batch 8"),
-        (Machine(gpu="cuda", gpu_gb=8), "1b", "cuda, fp16, micro-batch 8, activation checkpointing"),
-        (Machine(gpu="cuda", gpu_gb=8, has_triton=True), "1b", "cuda, fp16, micro-batch 8, fused kernels"),
-        (Machine(gpu="mps", host_gb=32), "1b", "mps, fp16, micro-batch 8"),
-        (Machine(host_gb=32, gpu="cuda", has_gpu_kernels=False), "1b", "cpu, fp32, micro-batch 8"),
-        (Machine(host_gb=32), "1b", "cpu, fp32, micro-batch 8"),
-        (Machine(host_gb=32, has_cpu_bf16=True), "1b", "cpu, bf16, micro-batch 8"),
+        (Machine(gpu="cuda"), "sparse-1b", "cuda, fp16, micro-batch 8"),
+        (Machine(gpu="cuda", capability=(8, 0)), "sparse-1b", "cuda, bf16, micro-batch 8"),
+        (Machine(gpu="cuda", gpu_gb=8), "sparse-1b", "cuda, fp16, micro-batch 8, activation checkpointing"),
+        (Machine(gpu="cuda", gpu_gb=8, has_triton=True), "sparse-1b", "cuda, fp16, micro-batch 8, fused kernels"),
+        (Machine(gpu="mps", host_gb=32), "sparse-1b", "mps, fp16, micro-batch 8"),
+        (Machine(host_gb=32, gpu="cuda", has_gpu_kernels=False), "sparse-1b", "cpu, fp32, micro-batch 8"),
+        (Machine(host_gb=32), "sparse-1b", "cpu, fp32, micro-batch 8"),
+        (Machine(host_gb=32, has_cpu_bf16=True), "sparse-1b", "cpu, bf16, micro-batch 8"),
         (
             Machine(gpu="cuda", has_triton=True),
-            "10b",
+            "sparse-10b",
             "cuda, fp16, micro-batch 4, activation checkpointing, fused kernels",
         ),
         (
             Machine(gpu="cuda", gpu_gb=12.5, has_triton=True),
-            "10b",
+            "sparse-10b",
             "cuda, fp16, micro-batch 2, activation checkpointing, fused kernels",
         ),
-        (Machine(gpu="cuda"), "25m", "cuda, fp16, micro-batch 8"),
+        (Machine(gpu="cuda"), "dense-25m", "cuda, fp16, micro-batch 8"),
     ],
 )
 def test_automatic_choices(machine: Machine, preset: str, expected: str) -> None:
@@ -98,15 +98,15 @@ def test_automatic_choices(machine: Machine, preset: str, expected: str) -> None
 
 def test_auto_takes_an_apple_gpu_only_if_it_is_faster() -> None:
     slow = Machine(gpu="mps", is_mps_faster=False)
-    assert Machine(gpu="mps").plan("25m").device == "mps"
-    assert slow.plan("25m").device == "cpu"
-    assert slow.plan("25m", device="mps").device == "mps"
+    assert Machine(gpu="mps").plan("dense-25m").device == "mps"
+    assert slow.plan("dense-25m").device == "cpu"
+    assert slow.plan("dense-25m", device="mps").device == "mps"
 
 
 @pytest.mark.parametrize("name", ["auto", "mps"])
 def test_aggregator_does_not_touch_the_apple_gpu_of_its_trainer(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It plans its screening in another thread, when the first guest submits an update."""
-    family, train_config, _ = load_preset("25m")
+    family, train_config, _ = load_preset("dense-25m")
     used_devices = []
 
     def make_ones(size: int, device: str) -> torch.Tensor:
@@ -148,7 +148,7 @@ def test_the_apple_gpu_is_timed_against_the_cpu(
 @pytest.mark.parametrize("has_triton", [False, True])
 def test_running_out_of_memory_leads_to_the_plans_of_smaller_gpus(has_triton: bool) -> None:
     """Each GPU's plan is among the retries of a larger one, and checkpointing comes before a tiny micro-batch."""
-    plans = [Machine(gpu="cuda", gpu_gb=gb, has_triton=has_triton).plan("1b", 64) for gb in (200, 24, 8, 4, 2.5)]
+    plans = [Machine(gpu="cuda", gpu_gb=gb, has_triton=has_triton).plan("sparse-1b", 64) for gb in (200, 24, 8, 4, 2.5)]
     for larger, smaller in itertools.pairwise(plans):
         while larger not in (smaller, None):
             larger = larger.shrink()
@@ -164,13 +164,13 @@ def test_memory_that_torch_has_cached_counts_as_free() -> None:
 
 def test_aggregator_screens_on_its_gpu_and_leaves_room_if_it_also_trains() -> None:
     t4 = Machine(gpu="cuda", has_triton=True)
-    assert t4.plan("10b", choose=plan_screening, is_training=False, **AUTO).device == "cuda"
+    assert t4.plan("sparse-10b", choose=plan_screening, is_training=False, **AUTO).device == "cuda"
     with pytest.raises(InsufficientMemory, match="--no-train"):
-        t4.plan("10b", screens_guests=True)
+        t4.plan("sparse-10b", screens_guests=True)
 
-    configs = load_preset("1b", {"train.batch_size": 64, "train.seq_len": 512})[:2]
-    screening = t4.plan("1b", 64, choose=plan_screening, is_training=True, **AUTO)
-    training = t4.plan("1b", 64, screens_guests=True)
+    configs = load_preset("sparse-1b", {"train.batch_size": 64, "train.seq_len": 512})[:2]
+    screening = t4.plan("sparse-1b", 64, choose=plan_screening, is_training=True, **AUTO)
+    training = t4.plan("sparse-1b", 64, screens_guests=True)
     assert screening.device == training.device == "cuda"
     assert estimate_screening_bytes(*configs, screening) + estimate_device_bytes(*configs, training) <= 0.85 * 15e9
 
@@ -191,14 +191,14 @@ def test_aggregator_of_a_public_run_needs_memory_to_screen_guests(
 
 
 def test_gpu_worker_needs_main_memory_for_a_pause_and_gives_up_its_mirror_first() -> None:
-    """`10b` fits a host with 12 GB, even if the system and the GPU's libraries take a third."""
-    plans = [Machine(gpu="cuda", has_triton=True, host_gb=gb).plan("10b") for gb in (16, 8)]
+    """`sparse-10b` fits a host with 12 GB, even if the system and the GPU's libraries take a third."""
+    plans = [Machine(gpu="cuda", has_triton=True, host_gb=gb).plan("sparse-10b") for gb in (16, 8)]
     assert [(plan.device, plan.allows_mirror, plan.adafactor) for plan in plans] == [
         ("cuda", True, False),
         ("cuda", False, False),
     ]
     with pytest.raises(InsufficientMemory, match=r"about [34]\.\d+ GB of memory, but only 3"):
-        Machine(gpu="cuda", has_triton=True, host_gb=3).plan("10b")
+        Machine(gpu="cuda", has_triton=True, host_gb=3).plan("sparse-10b")
 
 
 @pytest.mark.parametrize("preset", ["tiny", "nano"])
@@ -224,7 +224,7 @@ def test_less_memory_never_gives_a_larger_micro_batch() -> None:
     ],
 )
 def test_a_model_that_cannot_fit_is_refused_with_the_numbers(machine: Machine, message: str) -> None:
-    with pytest.raises(InsufficientMemory, match=rf"1,087,779,212 weights, of which 85,078,412 .*{message}"):
+    with pytest.raises(InsufficientMemory, match=rf"85,078,412 trainable .*1,087,779,212 weights.*{message}"):
         machine.plan()
     assert machine.plan(micro_batch=1).micro_batch == 1, "the advice in the message must work"
 
@@ -243,9 +243,11 @@ def test_impossible_requests_are_refused(machine: Machine, options: dict[str, st
 
 
 def test_training_sealer_leaves_main_memory_for_scoring() -> None:
-    assert Machine(gpu="cuda", host_gb=8).plan("10b", scores_model=True) == Machine(gpu="cuda", host_gb=5).plan("10b")
+    assert Machine(gpu="cuda", host_gb=8).plan("sparse-10b", scores_model=True) == Machine(gpu="cuda", host_gb=5).plan(
+        "sparse-10b"
+    )
     with pytest.raises(InsufficientMemory, match="scores the validation set"):
-        Machine(gpu="cuda", host_gb=5).plan("10b", scores_model=True)
+        Machine(gpu="cuda", host_gb=5).plan("sparse-10b", scores_model=True)
 
 
 @pytest.mark.long

@@ -18,6 +18,7 @@ from spikemesh.models.spiking.layers.connectivity import COPY_CHUNK_TOKENS
 from spikemesh.models.spiking.layers.fused.trial import FusedOp
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, fused_check, initialize
 from spikemesh.models.spiking.model.blocks import Embedding
+from testbed import MID_PRESET
 from testbed.memory_counter import MemoryCounter, count_peak_bytes
 from tests.models.spiking.model.conftest import CONFIGS, FULL_CONFIG
 
@@ -107,7 +108,7 @@ def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(
     """A micro-batch has 8 x 512 tokens in shorter sequences, because each time step takes long on `meta`."""
     for module in (copy_head, memory):  # The chunks shrink with the sequences, so that they hold as many logits.
         monkeypatch.setattr(module, "COPY_CHUNK_TOKENS", COPY_CHUNK_TOKENS * 32 // 512)
-    family, real_config, _ = load_preset("1b", {"train.batch_size": 16, "train.seq_len": 512})
+    family, real_config, _ = load_preset("sparse-1b", {"train.batch_size": 16, "train.seq_len": 512})
     # The short sequences would carry 16 times as many states as the real ones, so those are added separately.
     carried_bytes = family.hooks.estimate_carried_bytes(real_config)
     train_config = real_config.replace(batch_size=256, seq_len=32, tbptt_sequences=1)
@@ -119,10 +120,10 @@ def test_1b_fits_a_t4_and_the_estimate_matches_live_tensors(
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("preset", "overrides"), [("25m", {"model.num_layers": 2}), ("1b-deep", {"model.num_layers": 6})]
+    ("preset", "overrides"), [(MID_PRESET, {"model.num_layers": 2}), ("sparse-deep", {"model.num_layers": 6})]
 )
 def test_estimate_matches_live_tensors_of_other_models(preset: str, overrides: dict[str, int]) -> None:
-    """`25m` searches earlier sequences with its copy head, and `1b-deep` has no gate."""
+    """The first searches earlier sequences with its copy head, and `sparse-deep` has no gate."""
     family, train_config, _ = load_preset(preset, {"train.batch_size": 512, "train.seq_len": 16, **overrides})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=256)
     estimate = estimate_device_bytes(family, train_config, plan)
@@ -131,7 +132,8 @@ def test_estimate_matches_live_tensors_of_other_models(preset: str, overrides: d
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("preset", "checkpointing"), [("1b", False), ("1b", True), ("25m", False), ("1b-deep", True), ("10b", True)]
+    ("preset", "checkpointing"),
+    [("sparse-1b", False), ("sparse-1b", True), (MID_PRESET, False), ("sparse-deep", True), ("sparse-10b", True)],
 )
 def test_estimate_matches_live_tensors_of_the_fused_step(preset: str, checkpointing: bool) -> None:
     family, train_config, _ = load_preset(preset, {"model.num_layers": 3, "train.tbptt_sequences": 1})
@@ -144,7 +146,7 @@ def test_estimate_matches_live_tensors_of_the_fused_step(preset: str, checkpoint
 def test_fallbacks_hardly_enlarge_the_smallest_fused_plan(monkeypatch: pytest.MonkeyPatch) -> None:
     """The estimate ignores them. A larger plan shrinks if it does not fit, but this one cannot."""
     monkeypatch.setattr(fused_check, "find_broken_ops", lambda *_: dict.fromkeys(FusedOp, "wrong result"))
-    family, train_config, _ = load_preset("1b", {"model.num_layers": 1, "train.tbptt_sequences": 1})
+    family, train_config, _ = load_preset("sparse-1b", {"model.num_layers": 1, "train.tbptt_sequences": 1})
     plan = DevicePlan(device="meta", precision="fp16", micro_batch=1, checkpointing=True, fused=True)
     assert count_peak_bytes(family, train_config, plan) < estimate_device_bytes(family, train_config, plan) + 100e6
 
@@ -160,10 +162,10 @@ def test_estimate_matches_the_states_that_a_step_carries() -> None:
 
 
 def test_10b_is_estimated_to_fit_13_gb() -> None:
-    family, train_config, _ = load_preset("10b", {"train.seq_len": 512})
+    family, train_config, _ = load_preset("sparse-10b", {"train.seq_len": 512})
     plan = DevicePlan(device="cuda", precision="fp16", micro_batch=1)
     assert estimate_device_bytes(family, train_config, plan) < 13e9
-    family, train_config, _ = load_preset("10b")
+    family, train_config, _ = load_preset("sparse-10b")
     plan = DevicePlan(device="cuda", precision="fp16", micro_batch=8, checkpointing=True, fused=True)
     assert estimate_device_bytes(family, train_config, plan) < 13e9
 

@@ -18,7 +18,7 @@ from tests.support.ptx import intercept_launches
 CONFIG = ModelConfig(
     vocab_size=512, d_model=256, embedding_divisor=4, d_ff=384, num_layers=2, density=0.125, d_memory=192
 )
-"""It has every part of `1b`."""
+"""It has every part of `sparse-1b`."""
 TRAIN_CONFIG = TrainConfig(batch_size=32, seq_len=64, lr_base_fan_in=100, depth_lr_exponent=1)
 PLAN = DevicePlan(device="meta", precision="fp16", micro_batch=16, fused=True)
 

@@ -44,7 +44,7 @@ def test_step_uses_the_given_plan_and_a_small_model(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(agreement, "_compute_gradients", record)
     plan = DevicePlan(precision="fp16", micro_batch=1, checkpointing=True)
-    family, train_config, _ = load_preset("10b")
+    family, train_config, _ = load_preset("sparse-10b")
     assert compare_with_cpu(family, train_config, plan).is_close
     assert plan in dict(calls) and max(size for _, size in calls) < 1e6
 
@@ -90,6 +90,6 @@ FAULTS = {
 def test_fault_is_refused(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     inject, culprit = FAULTS[fault]
     inject(monkeypatch)
-    family, train_config, _ = load_preset("1b")
+    family, train_config, _ = load_preset("sparse-1b")
     with pytest.raises(SpikemeshError, match=f"{culprit}.*--set precision=fp32.*--device cpu"):
         compare_with_cpu(family, train_config, PLAN).require_close("the GPU")

@@ -143,7 +143,7 @@ def test_export_refuses_code_that_differs(tmp_path: Path, monkeypatch: pytest.Mo
 def test_training_falls_back_to_the_plain_layers(monkeypatch: pytest.MonkeyPatch) -> None:
     """The CPU stands in for a GPU whose single kernels are correct."""
     monkeypatch.setattr(fused_check, "explain_unsupported", lambda *_: None)
-    family = load_preset("1b").family
+    family = load_preset("sparse-1b").family
     assert family.hooks.can_fuse("cpu:0", "fp16")
     monkeypatch.setattr(*EDITS["gelu"])
     assert not family.hooks.can_fuse("cpu:0", "fp16")

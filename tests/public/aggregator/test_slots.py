@@ -102,7 +102,7 @@ def test_working_guests_keep_their_slots_in_a_flood_and_through_a_failed_audit(r
 
 
 def test_default_run_holds_two_hundred_working_guests_and_still_has_trials() -> None:
-    run = Run(HOME_LINK.download_mbit, replace(TRAFFIC, num_coordinates=load_preset("1b").family.num_parameters))
+    run = Run(HOME_LINK.download_mbit, replace(TRAFFIC, num_coordinates=load_preset("sparse-1b").family.num_parameters))
     workers = dict.fromkeys(KEYS[:200], 100)
     run.play(2 * SPEED_ROUNDS, workers)
     assert run.play(2 * TRIAL_ROUNDS, dict.fromkeys(SMALL_FLOOD, 100) | workers) >= workers.keys()

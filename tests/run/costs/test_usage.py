@@ -27,7 +27,7 @@ DATASET = estimate_dataset(LISTING, 1.7 * LISTING.num_bytes)
 
 @pytest.mark.parametrize(
     ("name", "num_workers", "is_public", "round_s"),
-    [("10b", 200, True, 0), ("10b", 200, True, 3000), ("1b", 2, False, 0)],
+    [("sparse-10b", 200, True, 0), ("sparse-10b", 200, True, 3000), ("sparse-1b", 2, False, 0)],
 )
 def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_public: bool, round_s: float) -> None:
     # The statement holds for any budget, because the admin can raise that.

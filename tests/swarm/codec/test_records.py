@@ -191,7 +191,7 @@ def test_entry_that_its_encoding_would_change_is_not_signed(change: dict[str, ob
 
 @pytest.mark.parametrize("num_guests", [50, 200])
 def test_round_of_eight_aggregates_takes_no_more_history_than_one_record_of_plain_messagepack(num_guests: int) -> None:
-    """The numbers are those of `1b` after three and a half days."""
+    """The numbers are those of `sparse-1b` after three and a half days."""
     entry = replace(ENTRIES[0], seq=8000, round=1000, num_updates=1, num_tokens=6_000_000, name="Barbara")
     guests = [replace(entry, key=number.to_bytes(32, "big")) for number in range(num_guests)]
     numbers = {"seq": 8000, "round": 1000, "clock": 8000, "delta_bytes": 3_800_000, "time_s": 1_800_000_000}

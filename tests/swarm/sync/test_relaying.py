@@ -68,7 +68,7 @@ async def test_own_update_is_always_sent_and_comes_before_relaying(cluster: Clus
 @pytest.mark.long
 @pytest.mark.usefixtures("scaled_limits")
 async def test_guests_with_slow_uplinks_send_less_and_count_in_every_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The sizes are those of `10b`, whose whole update would take 25 minutes at 0.5 Mbit/s.
+    """The sizes are those of `sparse-10b`, whose whole update would take 25 minutes at 0.5 Mbit/s.
 
     The sealers have too few permits to download from one slow guest after another.
     """
@@ -163,7 +163,7 @@ async def test_guest_waits_for_a_busy_delta_instead_of_downloading_the_chunks(cl
 @pytest.mark.long
 @pytest.mark.usefixtures("scaled_limits")
 async def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -> None:
-    """The sizes and times are those of `10b`, but the model has only a few chunks."""
+    """The sizes and times are those of `sparse-10b`, but the model has only a few chunks."""
     async with PublicSwarm(gossip=GossipConfig(period_s=30.0), num_chunks=50) as swarm:
         await swarm.add_guests(20)
         for misconduct in MISCONDUCTS:
@@ -184,7 +184,7 @@ async def test_guests_keep_up_among_hostile_guests_and_a_newcomer_catches_up() -
 @pytest.mark.long
 @pytest.mark.usefixtures("scaled_limits")
 async def test_aggregator_uploads_a_few_copies_and_fast_links_relay_more() -> None:
-    """The sizes and times are those of `1b` in rounds of five minutes."""
+    """The sizes and times are those of `sparse-1b` in rounds of five minutes."""
     links = (Link(25, 5), Link(250, 40))
     setup = Setup(
         num_parameters=85_000_000,

@@ -198,7 +198,8 @@ def test_fused_part_is_compared_and_timed_or_says_why_not(
 
 
 @pytest.mark.parametrize(
-    ("device", "has_memory", "expected"), [("cuda", True, "1b"), ("cuda", False, "25m"), ("cpu", True, "25m")]
+    ("device", "has_memory", "expected"),
+    [("cuda", True, "dense-85m"), ("cuda", False, "dense-25m"), ("cpu", True, "dense-25m")],
 )
 def test_default_preset_suits_the_device(
     device: str, has_memory: bool, expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

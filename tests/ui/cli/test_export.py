@@ -39,7 +39,7 @@ def test_dense_export_round_trips(
     logits = DenseModel(CONFIG, tensors)(tokens)
     torch.testing.assert_close(logits, load_model_file(parents[0]).double()(tokens)[0])
     assert read_metadata(dense.read_bytes()) == {"format": "pt", **build_model_metadata(CONFIG)}
-    size = f"{CONFIG.layout.num_weights:,} weights ({CONFIG.layout.num_parameters:,} trainable"
+    size = f"{CONFIG.layout.num_parameters:,} trainable parameters ({CONFIG.layout.num_weights:,} weights"
     assert size in run("export", dense, "-o", compact)[1] and size in run("inspect", compact)[1]
     assert compact.read_bytes() == parents[0].read_bytes()
 

@@ -30,7 +30,7 @@ half of the blocks.
 
 ORTHOGONALIZING_S_PER_PARAMETER = 36e-9
 DECODING_S_PER_PIECE = 0.1
-"""Both were measured for `1b`, by the part `delay` of the benchmark `public_run`."""
+"""Both were measured for `sparse-1b`, by the part `delay` of the benchmark `public_run`."""
 
 
 @dataclass(frozen=True, kw_only=True)

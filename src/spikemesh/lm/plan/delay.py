@@ -16,7 +16,7 @@ from spikemesh.run.config.link import Link
 from spikemesh.swarm.crdt.aggregates import PROTOCOL_OVERHEAD
 
 GUEST_S_PER_PARAMETER = 44e-9
-"""A guest's time for taking its signs, for merging an aggregate and for rebasing. That was measured for `1b`."""
+"""A guest's time for taking its signs, for merging an aggregate and for rebasing. That was measured for `sparse-1b`."""
 
 WAITING_FACTOR = 1.5
 """An update waits for its cohort to close, on average this many times as long as the cohort's download takes."""

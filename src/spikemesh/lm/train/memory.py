@@ -49,7 +49,7 @@ class AllocatorPolicy(NamedTuple):
 
 
 def choose_allocator_policy(num_parameters: int) -> AllocatorPolicy:
-    """Favor speed for a small model, and memory for one with more than 67 million parameters, such as `1b`.
+    """Favor speed for a small model, and memory for one with more than 67 million parameters, such as `sparse-1b`.
 
     Neither keeps the logits of a large vocabulary. Each gap that they leave would cost hundreds of megabytes.
     """

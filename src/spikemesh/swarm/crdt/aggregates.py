@@ -61,7 +61,7 @@ UNPACED_HISTORY_BYTES = 250_000_000
 """Rounds ignore the history until it has this size. That takes over 15,000 rounds with 200 guests."""
 
 PACED_BYTES_PER_YEAR = 2_000_000_000
-"""What each aggregator may add to the history after that. It suffices for the default rounds of `1b`."""
+"""What each aggregator may add to the history after that. It suffices for the default rounds of `sparse-1b`."""
 
 LAG_BYTES = 30_000_000
 """Rounds follow the last full page, so the history can be ahead of that pace by a few pages of the largest size."""

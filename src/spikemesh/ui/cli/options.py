@@ -89,8 +89,8 @@ EVAL_DATA_HELP = (
 PRESET_HELP = (
     "A preset sets the model size and the training hyperparameters. Give the path of a TOML file or one of these "
     f"names: {', '.join(PRESET_NAMES)}. `tiny` trains in seconds and is meant for testing. `nano` trains in minutes "
-    "on a CPU. `25m`, `1b`, `1b-deep` and `10b` are named after their dense weight counts, of which only a part is "
-    "trainable. `spikemesh plan --preset NAME` shows what a preset needs."
+    "on a CPU. The `dense-` presets suit a GPU, and are named after their trainable parameters. In the `sparse-` "
+    "presets, most weights are always zero. `spikemesh plan --preset NAME` shows what a preset needs."
 )
 
 

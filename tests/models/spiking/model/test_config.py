@@ -73,7 +73,7 @@ def test_invalid_config_is_rejected(values: dict[str, object]) -> None:
 
 def test_only_trainable_parameters_count_toward_the_size_limit() -> None:
     with pytest.raises(ValueError, match=r"has \d+ parameters, more than"):
-        load_preset("10b", {"model.density": 0.25})
+        load_preset("sparse-10b", {"model.density": 0.25})
 
 
 @pytest.mark.parametrize(

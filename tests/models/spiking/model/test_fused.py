@@ -116,7 +116,7 @@ def test_a_broken_operation_falls_back_alone(
 def test_training_step_with_the_constants_of_1b_makes_the_same_update(tokens: npt.NDArray[np.int64]) -> None:
     """The model is narrow, but has the preset's vocabulary, sparsity and copy window. It trains on 32 tokens."""
     sizes = {"model.num_layers": 1, "model.d_model": 128, "model.d_ff": 256, "model.d_memory": 128}
-    family, train_config, _ = load_preset("1b", sizes)
+    family, train_config, _ = load_preset("sparse-1b", sizes)
     initial = initialize(family.config, tokens[:4], seed=3)
     batch = Batch(torch.from_numpy(tokens[:8, :5]))
 

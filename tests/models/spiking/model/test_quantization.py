@@ -45,7 +45,7 @@ def test_tensors_have_the_stored_shapes_and_round_trip(
 
 @pytest.mark.parametrize(("weight_format", "limit"), [("float", 360e6), ("int8", 100e6), ("int4", 60e6)])
 def test_1b_fits_the_promised_file_sizes(weight_format: WeightFormat, limit: float) -> None:
-    stored = get_stored_shapes(load_preset("1b").model.layout, weight_format)
+    stored = get_stored_shapes(load_preset("sparse-1b").model.layout, weight_format)
     assert sum(dtype.itemsize * np.prod(shape) for dtype, shape in stored.values()) < limit
 
 

@@ -14,12 +14,11 @@ import typer
 
 from spikemesh.models.loading import ARCHITECTURE, SavedModel, find_source_run
 from spikemesh.ui.cli.options import COLUMN_HELP, MODEL_ARGUMENT, require_new_file
-from spikemesh.ui.cli.render.text import format_model_size
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.files.atomic import write_file_atomic
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.files.os_errors import check_can_make_folder
-from spikemesh.utils.units import format_bytes, format_count
+from spikemesh.utils.units import format_bytes, format_count, format_model_size
 
 if TYPE_CHECKING:
     from spikemesh.models.card import Description
@@ -122,7 +121,7 @@ def export(
         progress.begin(f"reading {source.name}", 0)
         model = SavedModel(source)
         weights = model.read_runtime_weights("a model file")
-        size = format_model_size(weights.config.layout.num_weights, weights.config.layout.num_parameters)
+        size = format_model_size(weights.config.layout.num_parameters, weights.config.layout.num_weights)
         progress.begin(f"writing {out.name}", 0)
         if not dense:
             weights = weights.quantize("float" if quantize == "none" else quantize)

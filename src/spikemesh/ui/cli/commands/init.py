@@ -34,9 +34,16 @@ from spikemesh.ui.cli.options import (
     parse_relays,
 )
 from spikemesh.ui.cli.render.node import describe_ticket
-from spikemesh.ui.cli.render.text import escape_name, format_model_size, print_line
+from spikemesh.ui.cli.render.text import escape_name, print_line
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.units import format_bytes, format_count, format_duration, format_tokens, quote_path
+from spikemesh.utils.units import (
+    format_bytes,
+    format_count,
+    format_duration,
+    format_model_size,
+    format_tokens,
+    quote_path,
+)
 
 if TYPE_CHECKING:
     from spikemesh.lm.create import TokenizerFit
@@ -164,7 +171,7 @@ def init(
       spikemesh init my-run --data ./books
       spikemesh init my-run --data hf:HuggingFaceFW/fineweb-edu:sample-10BT --tokens 1B
       spikemesh init my-run --preset nano --set model.d_model=256
-      spikemesh init my-run --public --preset 1b --guests 100 --link 250/40 --monthly-gb 2000
+      spikemesh init my-run --public --preset dense-85m --guests 100 --link 250/40 --monthly-gb 2000
       spikemesh init my-run --model my_model.py --from checkpoint.pt --tokenizer tokenizer.json
       spikemesh init --show nano > my-preset.toml
     """
@@ -287,7 +294,7 @@ def _print_summary(run: RunFolder) -> None:
     print(f"run {run.read_run_id().hex()} in {run.path}")
     if has_family(genesis):
         family = read_family(genesis)
-        print(f"the model has {format_model_size(family.hooks.num_weights, family.num_parameters)}")
+        print(f"the model has {format_model_size(family.num_parameters, family.hooks.num_weights)}")
     if genesis.budget_tokens is not None:
         command = f"spikemesh admin steer {quote_path(run.path)} --tokens N"
         budget = format_tokens(genesis.budget_tokens)

@@ -13,13 +13,12 @@ from spikemesh.models.spiking.pretrained import find_model
 from spikemesh.ui.cli.render.text import (
     describe_ignored,
     escape_name,
-    format_model_size,
     print_json,
     print_table,
     select_fields,
 )
 from spikemesh.ui.display.progress import show_progress
-from spikemesh.utils.units import format_bytes, format_count
+from spikemesh.utils.units import format_bytes, format_count, format_model_size
 
 if TYPE_CHECKING:
     from spikemesh.checkpoint import InspectReport, TensorReport
@@ -53,7 +52,7 @@ def inspect(
         return
     _print_report(report)
     if model is not None:
-        size = format_model_size(model["num_weights"], model["num_parameters"])
+        size = format_model_size(model["num_parameters"], model["num_weights"])
         tokenizer = f"a tokenizer of {model['tokenizer_size']:,} tokens"
         print(f"A spikemesh model with {size} and {tokenizer}. Weight format: {model['weight_format']}.")
 

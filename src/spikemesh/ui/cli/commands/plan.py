@@ -34,11 +34,11 @@ from spikemesh.ui.cli.options import (
     SET_OPTION,
     complete_preset,
 )
-from spikemesh.ui.cli.render.text import escape_name, format_model_options, format_model_size, print_json
+from spikemesh.ui.cli.render.text import escape_name, format_model_options, print_json
 from spikemesh.ui.display.formatting import format_percent
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.titles import get_sealer_title
-from spikemesh.utils.units import format_bytes, format_count, format_duration, format_tokens
+from spikemesh.utils.units import format_bytes, format_count, format_duration, format_model_size, format_tokens
 
 if TYPE_CHECKING:
     from spikemesh.lm.data import Corpus
@@ -123,12 +123,12 @@ def plan(
 
     \b
     Examples:
-      spikemesh plan --preset 25m
+      spikemesh plan --preset dense-25m
       spikemesh plan --model hf:HuggingFaceTB/SmolLM2-135M
-      spikemesh plan --preset 10b --workers 50 --mbit 50 --tokens 25B --data-gb 500
-      spikemesh plan --preset 1b --public --guests 50 --link 100/20 --monthly-gb 1000
-      spikemesh plan --preset 1b --data hf:HuggingFaceFW/fineweb-edu:sample-100BT
-      spikemesh plan --preset 1b --set train.inner_steps=512 --tokens-per-s 4000 --json
+      spikemesh plan --preset sparse-10b --workers 50 --mbit 50 --tokens 25B --data-gb 500
+      spikemesh plan --preset dense-85m --public --guests 50 --link 100/20 --monthly-gb 1000
+      spikemesh plan --preset dense-85m --data hf:HuggingFaceFW/fineweb-edu:sample-100BT
+      spikemesh plan --preset dense-85m --set train.inner_steps=512 --tokens-per-s 4000 --json
     """
     from spikemesh.lm.create import check_round_length
     from spikemesh.lm.data.estimate import estimate_dataset, estimate_plain_dataset
@@ -214,7 +214,7 @@ def plan(
         print_json({"model": model, "preset": preset, **msgspec.to_builtins(result), **msgspec.to_builtins(further)})
         return
     name = escape_name(str(preset if is_spiking else model))
-    size = format_model_size(result.size.num_weights, result.size.num_parameters)
+    size = format_model_size(result.size.num_parameters, result.size.num_weights)
     print(f"{name}: {size}, {format_count(workers, 'guest' if public else 'worker')} at {mbit:g} Mbit/s")
     public_sections = {}
     if public:
@@ -282,17 +282,19 @@ def _iter_model_rows(plan: RunPlan, spiking: SpikingSize | None) -> Iterator[tup
     size = plan.size
     update = format_bytes(plan.update_bytes)
     if size.num_weights == size.num_parameters:
-        yield "update", f"{update}, far more than for a sparse model with as many weights (see --preset 1b)"
+        yield "update", update
         yield "parameters", f"{size.num_parameters:,}"
     else:
         ratio = size.num_weights / size.num_parameters
         yield "update", f"{update}. A dense model with as many weights would send {ratio:.1f} times as much"
-        yield "dense weights", f"{size.num_weights:,} ({format_percent(1 - 1 / ratio)} are always zero)"
         yield "trainable parameters", f"{size.num_parameters:,}"
     if spiking is None:
         return
     yield "  synapses", f"{spiking.num_synapses:,}"
     yield "  others", f"{spiking.num_other_parameters:,} (embedding, convolutions, thresholds, leaks)"
+    if size.num_weights != size.num_parameters:
+        zeros = format_percent(1 - size.num_parameters / size.num_weights)
+        yield "dense weights", f"{size.num_weights:,} ({zeros} are always zero)"
     yield "shape", f"{format_count(spiking.num_layers, 'block')}, {spiking.num_neurons:,} neurons"
     yield "model file", _format_by_weight_format(spiking.file_bytes)
     yield "generation memory", _format_by_weight_format(spiking.inference_bytes)

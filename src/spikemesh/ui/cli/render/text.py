@@ -69,10 +69,3 @@ def format_model_options(model: str | None, preset: str | Path | None, assignmen
     """Return the options with which a suggested command gets the same model as this one."""
     options = [("--model", model), ("--preset", preset), *(("--set", text) for text in assignments)]
     return escape_name(" ".join(f"{flag} {quote_argument(str(value))}" for flag, value in options if value))
-
-
-def format_model_size(num_weights: int, num_parameters: int) -> str:
-    """Format a model's number of trainable parameters. A sparse model also gets its dense weight count."""
-    if num_weights == num_parameters:
-        return f"{num_parameters:,} parameters"
-    return f"{num_weights:,} weights ({num_parameters:,} trainable parameters)"

@@ -32,8 +32,9 @@ function showGoal() {
   setText("purpose", about.purpose);
   setText("verb", isFinished ? "have trained" : "train");
   setText("kind", run.family === "spiking" ? "a spiking language model" : "a language model");
-  const trainable = run.num_parameters < run.num_weights ? ` (${longCount.format(run.num_parameters)} trainable)` : "";
-  setText("size", `${longCount.format(run.num_weights)} weights${trainable}`);
+  const sparse = `trainable parameters (${longCount.format(run.num_weights)} weights with the zeros)`;
+  const unit = run.num_parameters < run.num_weights ? sparse : "parameters";
+  setText("size", `${longCount.format(run.num_parameters)} ${unit}`);
   const link = element("a", { href: `https://huggingface.co/datasets/${run.hub_repo}` }, run.hub_repo);
   byId("dataset").append(run.hub_repo ? link : run.dataset || "text that each volunteer brings");
   byId("invite-note").hidden = !run.needs_invite;

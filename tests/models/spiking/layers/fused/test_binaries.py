@@ -25,7 +25,7 @@ from tests.support.ptx import Kernel, Launch, execute, intercept_launches, mater
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[5]
-GPU_PRESETS = ["25m", "1b", "1b-deep", "10b"]
+GPU_PRESETS = ["dense-85m", "sparse-1b", "sparse-deep", "sparse-10b"]
 SHORT_RUN = 4000
 """Enough instructions for a few tokens in every kernel."""
 
@@ -149,7 +149,7 @@ def test_launches_of_the_presets_are_compared_and_stay_in_bounds(target: Target,
     family, train_config, _ = load_preset(preset)
     config = family.config
     # One combination follows whole sequences, so that the code after the loops runs too.
-    max_instructions = torch.inf if (target, preset) == (T4_FP16, "1b") else SHORT_RUN
+    max_instructions = torch.inf if (target, preset) == (T4_FP16, "sparse-1b") else SHORT_RUN
     for launch in record_step(config, target.dtype, 16, train_config.seq_len):
         is_compared = launch.compile(target.capability) in compile_comparison(target)
         assert is_compared, launch.name
@@ -157,7 +157,7 @@ def test_launches_of_the_presets_are_compared_and_stay_in_bounds(target: Target,
 
 
 def test_offsets_do_not_overflow_32_bits() -> None:
-    config = load_preset("10b").model
+    config = load_preset("sparse-10b").model
     batch_size = 64
     length = 8192
     assert min(config.d_model, config.d_memory) * batch_size * length > 2**31

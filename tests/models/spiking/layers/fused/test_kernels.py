@@ -70,7 +70,7 @@ def test_kernels_match_the_plain_layers(target: Target, shape: Shape) -> None:
 @pytest.mark.parametrize("size", ["width", "strides"])
 def test_neurons_match_the_plain_layers_at_the_size_of_a_preset(size: str) -> None:
     """A whole layer would take too long. Its strides depend on the number of tokens, but not on that of neurons."""
-    family, train_config, _ = load_preset("1b")
+    family, train_config, _ = load_preset("sparse-1b")
     config = family.config
     shape = Shape(2, 16, config.d_model) if size == "width" else Shape(train_config.seq_len, 16, 20)
     cases = [case for case in list_cases(torch.float32, shape) if has_rounded_potentials(case)]

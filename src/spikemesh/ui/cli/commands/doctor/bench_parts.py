@@ -51,9 +51,9 @@ from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.system.terminal import use_utf8_streams
 from spikemesh.utils.units import format_bytes
 
-GPU_PRESET = "1b"
+GPU_PRESET = "dense-85m"
 """The default on a GPU."""
-SMALL_PRESET = "25m"
+SMALL_PRESET = "dense-25m"
 """The default on other devices, and if the machine is too small for `GPU_PRESET`."""
 
 NUM_BUDGET_ROUNDS = 4

@@ -85,7 +85,7 @@ def doctor(
     preset: Annotated[
         str | None,
         _bench_option(
-            help=f"{PRESET_HELP} Default: `1b` if it fits the GPU, and otherwise `25m`.",
+            help=f"{PRESET_HELP} Default: `dense-85m` if it fits the GPU, and otherwise `dense-25m`.",
             autocompletion=complete_preset,
         ),
     ] = None,

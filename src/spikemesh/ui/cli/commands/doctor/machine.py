@@ -50,7 +50,7 @@ def check_gpu() -> Iterator[Finding]:
     from spikemesh.lm.train.device import find_gpu_problem
 
     try:
-        notice = find_gpu_problem(load_preset("1b").family)
+        notice = find_gpu_problem(load_preset("dense-85m").family)
     except (SpikemeshError, RuntimeError) as error:  # A kernel has crashed, or the card has no free memory.
         yield note("gpu", str(error))
         return
