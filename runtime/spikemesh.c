@@ -702,7 +702,7 @@ SM_API const float *sm_step(sm_model *model, int token, bool is_generated) {
 }
 
 // ---------------------------------------------------------------------------------------------------------------------
-// The tokenizer: byte-level byte-pair encoding. docs/design/tokenizer.md specifies it.
+// The tokenizer: byte-level byte-pair encoding. docs/design/model-file.md specifies it.
 
 enum {
     FIRST_MERGED_TOKEN = SM_END_OF_TEXT + 1,

@@ -142,7 +142,7 @@ def test_finished_worker_keeps_measuring_the_merged_model(tmp_path: Path) -> Non
 
 @pytest.mark.long
 def test_finished_run_is_extended_in_place_whether_or_not_its_node_runs(tmp_path: Path) -> None:
-    """Case D6. Training longer used to take a new run, without the old one's invites and credit."""
+    """Training longer keeps the run, with its invites and its credit."""
     created = spikemesh.create(tmp_path / "run", preset="tiny", tokens=TINY_ROUND)
     with spikemesh.join(created, **OPTIONS) as run:
         run.invite("alice")

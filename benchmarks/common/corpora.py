@@ -43,7 +43,7 @@ class Stories:
 
 def _read_known_file(folder: Path, names: tuple[str, ...], sha256_prefix: str, source: str) -> bytes:
     """Read and unpack the first of `names` that exists, and check its hash."""
-    advice = "docs/design/ladder.md describes the data"
+    advice = "docs/benchmarks/index.md describes the data"
     if not folder.is_dir():
         raise ValueError(f"there is no folder {folder.resolve()}. Pass the folder with the splits of {source}")
     path = next((folder / name for name in names if (folder / name).is_file()), None)

@@ -10,7 +10,7 @@ A part first does what is missing of the parts that it builds on. Each run uses 
 it a core of its own, and tune on one kind of CPU. `llama` is most precise on an idle machine.
 
 The result of each finished run is cached in benchmarks/results/ladder, under a hash of its settings. Its model is kept
-in --models. An interrupted run starts again from the beginning. docs/design/ladder.md explains the method.
+in --models. An interrupted run starts again from the beginning. docs/benchmarks/index.md explains the method.
 """
 
 from __future__ import annotations

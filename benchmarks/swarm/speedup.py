@@ -52,7 +52,7 @@ from spikemesh.public.protocol import Rejection
 BPB = "bits per byte"
 
 WHOLE_MODEL_DELAY = 1.0
-"""The simulated delay of 50 guests of `sparse-1b` in version 3.0, which had no fragments."""
+"""The simulated delay of 50 guests of `sparse-1b` that send the whole model at once, without fragments."""
 
 SEEDS = (1, 2, 3)
 

@@ -1,4 +1,4 @@
-"""Nodes outlast the failures of their dataset and of its cache. See docs/design/failures.md."""
+"""Nodes outlast the failures of their dataset and of its cache."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Compare the speed, memory and operations of a spiking model in the C runtime with a transformer's in llama.cpp.
 
-"How speeds are compared" in docs/design/ladder.md explains the method.
+"Model quality" in docs/benchmarks/index.md explains the method.
 """
 
 from __future__ import annotations

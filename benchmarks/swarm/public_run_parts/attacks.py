@@ -24,7 +24,7 @@ from spikemesh.public.protocol import Rejection
 
 GUESTS = SwarmRun(setup=replace(SPIKING, rounds=60), workers=16, fragments=1, delay=0.25)
 GUESTS_AS_BEFORE = replace(GUESTS, aggregators=3, label="three")
-"""The swarm in which version 3.0 was attacked."""
+"""The swarm that is attacked."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,7 +63,7 @@ FREE_KEYS = Threat(
 )
 
 WORST_BEFORE = 66.0
-"""The worst attack of 16 keys left version 3.0 this much of its speedup."""
+"""The share of its speedup that a swarm must keep under such an attack."""
 
 _POISONS = {
     "dilution": adaptive_attackers.Dilution,

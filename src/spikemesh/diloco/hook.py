@@ -10,7 +10,8 @@ is over, and compresses and publishes its update.
 
 The loop decides where jobs run. On a CPU, the built-in trainer runs them in its own thread, and so waits for them. It
 does the same if the policy has fragments, whose jobs are short. Otherwise, on a GPU and with `attach`, they run in the
-background on a copy of the weights. Decisions 050, 062 and 089 have the reasons.
+background on a copy of the weights. A GPU would otherwise be idle while the host publishes, whereas on a CPU the copy
+would take the memory that training needs. Only the loop's thread touches the model.
 """
 
 from __future__ import annotations

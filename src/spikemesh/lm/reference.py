@@ -1,8 +1,8 @@
 """Recognize a node whose code computes another model than the run's.
 
 The *reference losses* are those of fixed tokens under fixed pseudo-random weights. `init` stores them in the genesis.
-Unlike initial weights, which are often zero or tiny, these make every part of a model matter. Decision 081 has the
-reasons. Importing this module does not import torch.
+Unlike initial weights, which are often zero or tiny, these make every part of a model matter. A hash of the source
+would refuse a changed comment, and miss a changed library. Importing this module does not import torch.
 
 Shape letters: A is the number of parameters, S is `NUM_SEQUENCES` and L is `SEQ_LEN`.
 """

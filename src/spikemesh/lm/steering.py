@@ -1,6 +1,6 @@
 """Check the settings that the admin wants for a language model, and have a running trainer follow them.
 
-Importing this module does not import torch. See docs/design/steering.md.
+Importing this module does not import torch. See docs/design/membership.md.
 """
 
 from __future__ import annotations

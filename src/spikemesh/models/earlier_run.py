@@ -1,4 +1,4 @@
-"""Read the settings, the dataset and the credit that a run passes on to a new one. See docs/design/continuing.md."""
+"""Read the settings, the dataset and the credit that a run passes on to a new one."""
 
 from __future__ import annotations
 

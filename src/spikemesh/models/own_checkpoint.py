@@ -1,7 +1,7 @@
 """Read the weights of a user's own module from a checkpoint, for `spikemesh init --model FILE --from CHECKPOINT`.
 
 The rules are those of a strict `load_state_dict`, but the state dict may be nested in the checkpoint, and only one
-tensor is in memory at a time. Decision 097 has the reasons.
+tensor is in memory at a time. There is no lenient mode, because a run cannot be corrected once others have joined.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Choose the tokenizer and the defaults of a new run of a user's own family. Decision 097 has the reasons."""
+"""Choose the tokenizer and the defaults of a new run of a user's own family."""
 
 from __future__ import annotations
 

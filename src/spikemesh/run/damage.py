@@ -6,7 +6,7 @@ loaded its files, `save_backups` writes the backups that are missing, including 
 
 Damage to the store, which holds the updates, is handled by `restore.set_aside` instead.
 
-`Recovery` starts a running node again after an error, so that these repairs apply. See docs/design/failures.md.
+`Recovery` starts a running node again after an error, so that these repairs apply.
 """
 
 from __future__ import annotations

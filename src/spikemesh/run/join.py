@@ -188,7 +188,7 @@ async def run_node(
 ) -> None:
     """Run a node until it is stopped, then shut it down cleanly.
 
-    docs/design/failures.md lists what the node outlasts, and what it raises.
+    docs/how-to/troubleshoot.md lists what the node outlasts, and what it raises.
 
     Args:
         plan: The result of `prepare_join`.

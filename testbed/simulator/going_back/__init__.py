@@ -1,4 +1,4 @@
-"""Random histories in which nodes go back in time, checked against docs/design/going-back.md.
+"""Random histories in which nodes go back in time, checked against docs/design/membership.md.
 
 Members and guests train with the real `Worker`, and public runs have real aggregators. A history mixes old backups of
 any node, a lost disk of the organizer, an old PC that returns, bans that some nodes lack, absences, partitions, late

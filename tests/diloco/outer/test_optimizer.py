@@ -108,8 +108,8 @@ def test_unsent_changes_and_momentum_stay_in_the_model(topk_fraction: float, num
 def test_workers_reach_the_minimum_of_a_quadratic(topk_fraction: float, num_workers: int, lockstep: bool) -> None:
     """A round covers between 2 % and 60 % of the distance, depending on the coordinate.
 
-    These workers are identical, so their updates overlap fully. Sixteen of them in lockstep at top 1/16 would oscillate
-    (decision 041).
+    These workers are identical, so their updates overlap fully. Sixteen of them in lockstep at top 1/16 would
+    oscillate.
     """
     workers = [make_optimizer(topk_fraction) for _ in range(num_workers)]
     minimum = make_noise(0, 0.3)

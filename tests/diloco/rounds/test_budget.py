@@ -35,7 +35,7 @@ async def wait_until_done(mesh: Mesh, workers: list[Worker]) -> None:
 
 @pytest.mark.genesis(make_budget_genesis(30))
 async def test_faster_worker_publishes_more_and_all_stop_together(mesh: Mesh, tmp_path: Path) -> None:
-    """Case D4. The fastest worker used to finish first, and then idled."""
+    """The fastest worker must not finish first and then idle."""
 
     async def train(number: int, round_s: float) -> float:
         await mesh.make_worker(number, tmp_path, round_s=round_s)[0].run()
@@ -54,7 +54,7 @@ async def test_faster_worker_publishes_more_and_all_stop_together(mesh: Mesh, tm
 @each_backend
 @pytest.mark.genesis(make_budget_genesis(10))
 async def test_retracting_a_spammer_returns_the_budget_and_restarts_the_workers(mesh: Mesh, tmp_path: Path) -> None:
-    """Case D5. Four keys of one invite end the run with negligible updates, and a ban used to leave it ended."""
+    """Four keys of one invite end the run with negligible updates, and a ban resumes it."""
     admin = await mesh.join(0)
     worker, trainer = mesh.make_worker(0, tmp_path)
     training = asyncio.ensure_future(train_whenever_allowed(worker))

@@ -43,7 +43,7 @@ from tests.ui.cli.conftest import Run
 RESULTS = Path(__file__).parents[3] / "benchmarks" / "results"
 
 SHORT_ROUNDS = {"outer.round_s": 1141}
-"""The rounds of `sparse-10b` with which the figures in docs/findings.md were measured. The default ones are longer."""
+"""The rounds of `sparse-10b` with which the figures in these tests were measured. The default ones are longer."""
 
 BIGRAMS = """
 import spikemesh, torch
@@ -355,14 +355,13 @@ def test_following_the_advice_on_capacity_and_on_a_short_budget_ends_the_warning
 
 
 def test_the_plan_of_a_public_run_matches_the_simulator() -> None:
-    """docs/findings.md names the command and the commit."""
     result = plan("sparse-10b", SHORT_ROUNDS, is_public=True, num_aggregators=3)
     assert result.timing.download_bytes_per_day / 1e9 == pytest.approx(27.0, rel=0.1)
     assert 86_400 * result.aggregator.download_bytes_per_s / 1e9 == pytest.approx(532, rel=0.15)
 
 
 def test_an_aggregators_costs_are_near_those_that_were_measured() -> None:
-    """docs/findings.md names the command and the commit. That aggregator did not audit."""
+    """The measured aggregator did not audit."""
     overrides = {**SHORT_ROUNDS, "outer.fragments": 1}
     whole_model = plan("sparse-10b", overrides, is_public=True, can_audit_dataset=False, num_aggregators=3)
     assert whole_model.aggregator.time_share == pytest.approx(0.212, rel=0.15)

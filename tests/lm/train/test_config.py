@@ -41,7 +41,7 @@ def test_learning_rate_warms_up_stays_constant_and_decays() -> None:
 
 @pytest.mark.parametrize("budget_tokens", [10**6, 10**12])
 def test_new_workers_warmup_does_not_depend_on_the_length_of_the_run(budget_tokens: int) -> None:
-    """Case D4. Each new key used to warm up for 5 % of the whole run."""
+    """A new key's warmup does not grow with the run."""
     train_config = TrainConfig(budget_tokens=budget_tokens)
     lr = 0.0
     for _ in range(train_config.warmup_steps):

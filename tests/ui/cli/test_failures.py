@@ -1,4 +1,4 @@
-"""`spikemesh join` outlasts what can be repaired, and a signal always stops it. See docs/design/failures.md."""
+"""`spikemesh join` outlasts what can be repaired, and a signal always stops it."""
 
 from __future__ import annotations
 

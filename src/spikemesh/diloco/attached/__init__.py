@@ -1,7 +1,8 @@
 """Train any PyTorch model in the user's own loop. Start with `swarm.attach`.
 
 The step hook (`spikemesh.diloco.hook`) runs after `optimizer.step()`. Its jobs run in a background thread, on a float32
-copy of the weights. Only the user's thread touches the model. Decisions 042 and 050 have the reasons.
+copy of the weights. Only the user's thread touches the model. The user's weights may be in bf16, which cannot hold
+small updates. Neither the optimizer's state nor unsent changes are saved, because users keep their own checkpoints.
 
 Modules:
     swarm: `attach` and the `Swarm` that it returns.

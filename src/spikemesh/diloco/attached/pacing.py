@@ -2,7 +2,11 @@
 
 This is stale-synchronous training (Ho et al. 2013). Each update says how many steps its worker has taken. A worker
 waits while it is a round and a quarter ahead of the latest update of a connected member that still trains. The quarter
-lets updates travel while the loop trains on. Decision 065 has the reasons, and the cases that the rule must survive.
+lets updates travel while the loop trains on.
+
+Workers compare steps, because their rounds may differ in length. A worker waits only for those that have published
+fewer steps, so the last one never waits, and there is no deadlock. A lead that exists when two workers first meet is
+ignored, or a newcomer would hold up the group until it had repeated the whole run.
 """
 
 from __future__ import annotations

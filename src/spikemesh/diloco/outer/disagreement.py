@@ -9,7 +9,7 @@ tracks its *drift*, which is the lasting difference between its own updates and 
 
 Unlike in SCAFFOLD, the drift can only rescale a change. A worker thus moves no parameter in a direction in which its
 own training has not moved it. The limit is symmetric, because one that only shrinks changes slows learning down.
-Decision 060 has the experiments.
+One worker's evidence turns the correction on for all, because a worker without it would take over the model.
 
 `local_update` is `outer.live - outer.merged`: the weights in training minus the merged weights. `DriftCorrection` uses
 `AgreementMeter` in every round, and keeps a `Drift` only while some worker disagrees.

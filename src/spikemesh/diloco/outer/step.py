@@ -15,7 +15,8 @@ The step needs no extra state, because the new local update stays in the worker'
 - **Momentum** is a head start for the next round. The inner optimizer undoes it where it overshoots, and keeps it where
   the loss is still falling.
 
-`weight` and `momentum` follow from the top-k fraction and the number of workers. Decision 041 has the experiments.
+`weight` and `momentum` follow from the top-k fraction and the number of workers. Momentum extrapolates only a
+worker's own changes, or honest workers would republish a part of a poisoned update under their own signatures.
 
 Shape letters: A is the number of trainable parameters, and K the number of sent values.
 """

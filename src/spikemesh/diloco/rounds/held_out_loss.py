@@ -36,7 +36,7 @@ A loss of unknown unit may approach zero, so its margin is a fraction of the ini
 """
 
 MIN_MARGIN_NATS = 0.1
-"""A smaller rise of a language model's loss, in nats per byte, never counts (see docs/findings.md)."""
+"""A smaller rise of a language model's loss, in nats per byte, never counts. Honest runs vary by up to 0.04."""
 
 MIN_MARGIN_UNKNOWN_UNIT = 0.02
 """The same for a loss of unknown unit. A loss near zero can triple by chance."""

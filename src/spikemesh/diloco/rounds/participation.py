@@ -2,7 +2,7 @@
 
 A worker does this at the end of each round, because an update's weight falls with the number of workers. Anybody
 can create keys, and could thus shrink everyone's updates. A key therefore counts only if it is a member, or if an
-aggregate lists it. See docs/design/weighting.md.
+aggregate lists it. See docs/concepts/training.md.
 """
 
 from __future__ import annotations

@@ -7,5 +7,5 @@
     depths   finds the matrices whose changes an audit tests
     setup    decides whether a new run can be audited, and opens the text of a key
 
-docs/design/audits.md explains the design.
+docs/design/aggregation.md explains the design.
 """

@@ -41,7 +41,7 @@ INTERLEAVE_STEPS = 8
 """The number of training steps from one sequence of a span to the next sequence of that span.
 
 The steps in between train on other spans. With a value of 1, the model would see the same passage for many steps in a
-row and overfit to it (see docs/findings.md).
+row and overfit to it.
 """
 
 LOADING_THREAD_NAME = "dataset"

@@ -37,7 +37,7 @@ CLOSE_S_PER_PARAMETER = 89e-9
 CLOSE_S_PER_VALUE = 2.2e-9
 """Closing a cohort takes the outer step over the model, and time to check, score and add each sign in the cohort."""
 AGGREGATE_S_PER_PARAMETER = 10e-9
-"""The time for merging and sealing one aggregate. All three were measured for `sparse-10b` (docs/findings.md)."""
+"""The time for merging and sealing one aggregate. All three were measured for `sparse-10b`."""
 MATRIX_COPIES = 5
 """The outer step has this many copies of a matrix in memory. That was measured too."""
 HELD_VECTORS = 2

@@ -1,4 +1,4 @@
-"""The protocol of all tokenizers, and our byte-level BPE, which docs/design/tokenizer.md specifies.
+"""The protocol of all tokenizers, and our byte-level BPE, which docs/design/model-file.md specifies.
 
 `bpe.py` validates merges, and encodes with the C runtime. `library.py` learns them with the `tokenizers` library.
 `foreign.py` runs any `tokenizer.json` with that library, in a sandbox. `chat.py` renders conversations there.

@@ -45,7 +45,7 @@ They store activations as [neurons, tokens, sequences], and read eight tokens of
 
 
 class TrainConfig(BaseConfig, frozen=True, kw_only=True):
-    """Batch shape, optimizer options and learning-rate schedule. docs/findings.md explains the defaults."""
+    """Batch shape, optimizer options and learning-rate schedule."""
 
     budget_tokens: Annotated[int, Meta(ge=1, le=10**15, description="Tokens that all workers together train on.")] = (
         1_000_000

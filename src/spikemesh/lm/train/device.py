@@ -2,7 +2,7 @@
 
 These choices are local, so the workers of one run may differ. `plan_training` starts from the whole batch, and shrinks
 the plan until the estimated memory fits. That changes a worker's results only through rounding. If nothing fits, it
-starts again with Adafactor in place of AdamW (decision 099). *Fused* means that a GPU runs the model with Triton
+starts again with Adafactor in place of AdamW. *Fused* means that a GPU runs the model with Triton
 kernels instead of the plain torch layers.
 """
 

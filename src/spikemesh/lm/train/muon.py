@@ -26,7 +26,7 @@ class Muon(torch.optim.Optimizer):
     """Muon for the matrices in the last two axes of each parameter. `step` overwrites the gradients.
 
     `torch.optim.Muon` takes no block-sparse matrices, computes in bfloat16, which a T4 lacks, and keeps its momentum in
-    float32, with which `sparse-10b` would not fit. See decision 078.
+    float32, with which `sparse-10b` would not fit.
 
     Args:
         groups: Parameter groups, each with its `lr` and `weight_decay`.

@@ -145,7 +145,7 @@ class InnerOptimizer:
 
         Adam takes full-size steps even against a token that this worker's text lacks, although that gradient is tiny.
         When updates are merged, workers without a token would thus outvote the one that needs it. A larger second
-        moment shrinks those steps. Decision 060 has the experiments.
+        moment shrinks those steps.
 
         Muon needs no floor. It multiplies the gradients of all tokens by the same matrix, so a tiny one stays small.
         """

@@ -1,4 +1,4 @@
-"""The causal language models of Hugging Face transformers, as a family. Decision 082 explains the design.
+"""The causal language models of Hugging Face transformers, as a family.
 
     source        reads a model from the Hub or from a folder, for `init` and `plan`
     files         says which files a run passes to its nodes, and what they may contain
@@ -8,5 +8,6 @@
     sandbox       the subprocess in which libraries interpret untrusted files
     progress      hides the libraries' progress bars
 
-The model's publisher or the run's organizer may be hostile, so every node checks the files itself.
+The model's publisher or the run's organizer may be hostile, so every node checks the files itself. Libraries interpret
+them in a subprocess with limits on time and memory, because rules for each architecture would never be complete.
 """

@@ -52,7 +52,7 @@ CONVERTED_KEYS = frozenset(
 
 SMALL_MODEL_RATE = 5e-5
 SMALL_MODEL_WIDTH = 1024
-"""The learning rate for pretrained weights. Beyond this width, it falls in proportion. Decision 101 has the trials."""
+"""The learning rate for pretrained weights. Beyond this width, it falls in proportion."""
 MIN_STEPS = 2048
 MIN_ROUNDS = 128
 """The default batch and round divide the budget into at least this many steps and rounds, of all workers together."""

@@ -2,7 +2,7 @@
 
 A key starts in a trial slot, which is drawn by lot. If its work counts there, it moves to a regular slot, which it
 keeps until a far faster guest needs it. Time is counted in rounds, so no slot expires while the aggregator sleeps. See
-docs/design/one-pc.md.
+docs/design/aggregation.md.
 """
 
 from __future__ import annotations

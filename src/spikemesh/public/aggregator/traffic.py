@@ -1,4 +1,4 @@
-"""How many guests an aggregator's connection carries. The planner uses this too. See docs/design/one-pc.md."""
+"""How many guests an aggregator's connection carries. The planner uses this too. See docs/design/aggregation.md."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 Training on a *window* of text moves the weights against that window's gradient. An update therefore agrees better with
 the gradients of windows that its guest has read than with those of similar windows that it has not. The test compares
 only the ranks of these scores (Mann and Whitney 1947), so that no window has more say than another. See
-docs/design/audits.md for its rates of error.
+docs/design/aggregation.md for its rates of error.
 
 Shape letters: A is the number of trainable parameters, and W a number of windows.
 """

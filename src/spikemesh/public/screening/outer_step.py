@@ -7,7 +7,7 @@
 A few directions of a matrix dominate the mean, because each guest finds them alone. What only many guests can find
 together is small beside them. Orthogonalizing gives all directions the same size, as Muon does for a gradient (IsoLoCo,
 arXiv 2607.03011). The *remainder* is error feedback (Stich et al. 2018). The guests supply the momentum (see
-`diloco.outer.step`), and more of it here gained nothing. Decisions 079 and 089 have the experiments.
+`diloco.outer.step`), so the aggregator keeps none.
 
 Each value of the mean and of the remainder is divided by its learning-rate multiplier, as in a guest's update.
 

@@ -4,7 +4,7 @@ An audit needs a download and many gradients, so most fragments count without on
 with the probability q stands for n / q tokens, and passing adds those to its key's proven tokens. That sum is an
 unbiased estimate of the key's real work (Horvitz and Thompson 1952). The next audit follows after half as many tokens
 on average, and a failure erases them. Whenever a key cheats, it can thus expect to count for at most 1.5 times the work
-that would have passed. See docs/design/audits.md.
+that would have passed. See docs/design/aggregation.md.
 """
 
 from __future__ import annotations

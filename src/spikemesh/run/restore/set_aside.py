@@ -2,7 +2,7 @@
 
 Such a node keeps its keys, and could sign a rival of what it has signed before. A file in its folder therefore holds
 the rank of the manifest that it had. While that file exists, the node does not finish its start, and so neither signs
-nor trains. See docs/decisions/087-damaged-nodes.md.
+nor trains. See docs/design/store.md.
 """
 
 from __future__ import annotations

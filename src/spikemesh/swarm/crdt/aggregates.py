@@ -4,7 +4,8 @@ Both follow from the genesis and the admin's decisions, so all nodes agree on th
 traffic, whatever the number of guests.
 
 Every node also keeps the whole history, and a round adds about 70 bytes to it for each guest. Short rounds with many
-guests would fill the guests' disks, so rounds get longer once the history is large. See docs/decisions/094-a-year.md.
+guests would fill the guests' disks, so rounds get longer once the history is large.
+Dropping old pages instead would need signed totals of credit, and another defense against replayed updates.
 """
 
 from __future__ import annotations

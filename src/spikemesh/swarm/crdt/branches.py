@@ -6,7 +6,7 @@ branches drift too far apart for that, so the largest of them counts alone.
 
 Branches show in the updates' version vectors. A *stretch* is a series of one worker's rounds during which it received
 nothing new from some other worker. If that other worker had such a stretch at the same time, the two *conflict*, and
-the updates on each side of the conflict are *rivals* of those on the other. See docs/design/partitions.md.
+the updates on each side of the conflict are *rivals* of those on the other. See docs/design/membership.md.
 
 The aggregates of one aggregator count as the updates of one worker. It takes `num_fragments` of them to make a round.
 """
@@ -38,7 +38,7 @@ MIN_LONGER_ROUNDS = 3
 MAX_AVERAGED_ROUNDS = 16
 """The two sides of a conflict are not averaged if one of them has more rounds than this.
 
-Early in a run, the average becomes worse than either side at about this length (docs/findings.md).
+Early in a run, the average becomes worse than either side at about this length.
 """
 
 MAX_ORDINARY_DELAY_S = 20

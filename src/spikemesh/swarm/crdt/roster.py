@@ -6,7 +6,7 @@ only under an aggregator's signature.
 
 Decisions form a grow-only set, and each has an effect that no other can undo. An admin who signs from old state, such
 as a backup, therefore cannot reverse a ban, reactivate an invite or bring back a sealer. Such an admin can sign a
-*rival* of a `HistoryReset` that it does not know, and the higher of the two wins. See docs/design/rival-resets.md.
+*rival* of a `HistoryReset` that it does not know, and the higher of the two wins. See docs/design/membership.md.
 Only a `Steering` replaces earlier values, and of rival ones the higher number wins in the same way.
 """
 

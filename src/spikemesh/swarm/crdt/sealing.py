@@ -5,7 +5,7 @@ new manifest can lower those shares (see `branches`), and the rival *waits* with
 manifest also seals the rival, so it has the longer history and outranks the old one.
 
 A *draft* has its final history, but still the old sum and buffers, because computing the new ones needs the deltas.
-See docs/design/partitions.md.
+See docs/design/membership.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The settings that the admin can change while a run trains. See docs/design/steering.md.
+"""The settings that the admin can change while a run trains. See docs/design/membership.md.
 
 Each setting is a last-writer-wins register (Shapiro et al. 2011), so two decisions that change different settings both
 take effect, even if neither knew of the other.

@@ -6,7 +6,7 @@ which other nodes have another continuation already. Both learn the same things,
 Each process therefore signs its updates on a new timeline, which has a random id and names the timelines that it
 continues. PostgreSQL tells the logs of restored databases apart in the same way. Of two updates of one worker,
 normally one descends from the other. Otherwise the worker has *forked*, and the updates on one side are superseded.
-See docs/design/going-back.md.
+See docs/design/membership.md.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ Instead, it remembers the signer and pins its old model, to which the admin can 
 any other change that it could not undo (`Review.needs_pin`).
 
 A `RecordSet` holds the decisions, the manifest and the tail, and a `Replica` adds their sum. See
-docs/design/restore-points.md.
+docs/design/store.md.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ the same winner, and the updates that only the loser has sealed return to the ta
 
 A manifest also carries the validation curve. A sealer therefore seals even a short tail if it has scored a new point.
 
-After a partition, a sealer also averages the branches if one of them is sealed already. See docs/design/partitions.md.
+After a partition, a sealer also averages the branches if one of them is sealed already. See docs/design/membership.md.
 """
 
 from __future__ import annotations

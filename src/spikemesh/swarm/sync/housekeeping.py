@@ -1,7 +1,7 @@
 """The periodic task that notices lost blobs and deletes strays. It lists blobs, and never reads one to check it.
 
 Any read that finds a blob damaged moves it out of the store. Its caller need not report that, because this task then
-misses the blob. See docs/decisions/087-damaged-nodes.md.
+misses the blob. See docs/design/store.md.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 `base` defines the `Transport` protocol and `p2p` implements it over QUIC. `bucket` gives access to a shared folder or
 object store. `RateLimiter` caps the upload rate.
+
+A killed peer's connection looks open for 30 s, so `p2p` redials after a short silence. That can deliver a request
+twice, which is why all handlers must be idempotent.
 """
 
 # Other packages import the following names from here.

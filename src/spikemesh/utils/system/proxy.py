@@ -1,4 +1,4 @@
-"""Follow the user's proxy settings, and explain where they cannot be followed. See docs/design/home-networks.md."""
+"""Follow the user's proxy settings, and explain where they cannot be followed."""
 
 from __future__ import annotations
 

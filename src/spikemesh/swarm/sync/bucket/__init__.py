@@ -1,6 +1,6 @@
 """Sync through a bucket (shared storage, such as S3), for nodes that cannot reach any peer directly.
 
-docs/design/bucket.md is the specification. Start with `backend`, which decides when the other parts run:
+docs/design/store.md is the specification. Start with `backend`, which decides when the other parts run:
 
 - `records` exchanges the records of the tail.
 - `decisions` exchanges the admin's decisions.

@@ -5,7 +5,7 @@ expensive, so most manifests come only with their new deltas. Only a snapshot ha
 adopts the newest snapshot, and adds the deltas that were sealed after it.
 
 "Newest" means highest in rank. File names encode the rank, so that a listing starts with the newest. `BucketRepair` and
-a sealer's cleanup use the last section of the class. See docs/design/bucket.md.
+a sealer's cleanup use the last section of the class. See docs/design/store.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The model's layers as fused GPU operations. `models/spiking/model/fused.py` puts them together.
 
 The plain layers launch several GPU kernels per token, and those launches limit their speed. A fused kernel covers a
-whole sequence (decision 061). Most modules here allocate tensors and launch the Triton kernels of the same name in
+whole sequence. Most modules here allocate tensors and launch the Triton kernels of the same name in
 `kernels/`. Only the kernels import Triton, so that spikemesh also works without it.
 
 No kernel has run on a GPU yet. The tests compile them for sm_75, sm_86 and sm_89 and emulate that code, and

@@ -33,7 +33,7 @@ TIMEOUT_S = 600.0
 LR_DIVISOR = 10
 """At its full rate, a lone guest can move a small model so far in one round that its compressed update does harm.
 
-A faster device makes that more likely, so the report would blame a card that works. See docs/findings.md.
+A faster device makes that more likely, so the report would blame a card that works.
 """
 MAX_LOSS_RATIO = 1.1
 """The validation curve begins after the first rounds, and so short a run need not improve on those."""
