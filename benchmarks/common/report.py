@@ -19,6 +19,7 @@ import datetime
 import functools
 import importlib.metadata
 import json
+import os
 import statistics
 import subprocess
 import sys
@@ -48,7 +49,7 @@ def describe_commit() -> str:
         commit = git(["git", "rev-parse", "--short=8", "HEAD"]).strip()
         changes = git(["git", "--no-optional-locks", "status", "--porcelain", "--", "src", "runtime"])
     except (OSError, subprocess.CalledProcessError):
-        return "unknown"
+        return os.environ.get("SPIKEMESH_COMMIT", "unknown")  # `.ci/gpu` sets this in a copy without a history.
     return f"{commit}-dirty" if changes else commit
 
 

@@ -108,6 +108,7 @@ def _patch_torch(card: Card, process: Process, shim: ctypes.CDLL) -> None:
         "memory_allocated": lambda *_: process.allocated_bytes,
         "memory_reserved": lambda *_: process.reserved_bytes,
         "max_memory_allocated": lambda *_: process.peak_bytes,
+        "max_memory_reserved": lambda *_: max(process.peak_bytes, process.reserved_bytes),
         "reset_peak_memory_stats": lambda *_: setattr(process, "peak_bytes", process.allocated_bytes),
     }
     vars(torch.accelerator).update(shared, get_memory_info=get_memory_info, current_device_index=lambda: 0)

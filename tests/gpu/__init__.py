@@ -1,0 +1,1 @@
+"""Tests of what only a real GPU shows. `.ci/gpu` runs them."""
