@@ -74,6 +74,7 @@ def create(
             model file, which supplies the new run's weights, tokenizer and model config. An earlier run also supplies
             its credit, its current dataset, its node's options, and its current training config unless `preset` is
             given. It may have been trained with `attach`. A model file gets the training config of the closest preset.
+            A spiking model grows if `preset` or `overrides` ask for more blocks or for whole multiples of its widths.
             With a `model` of your own, this is its checkpoint: a PyTorch file, safetensors, shards or an export.
         from_key: The entry of that checkpoint to start from, such as `"ema"`, if it has several sets of weights.
         preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default

@@ -150,6 +150,7 @@ class Code(StrEnum):
     SETTINGS_CHANGED = auto()
     OWN_DATA_KEPT = auto()
     MODEL_SHAPE_KEPT = auto()
+    MODEL_GROWN = auto()
     CHECKPOINT_MATCHED = auto()
     DEFAULT_USED = auto()
     NEWER_SETTINGS_KEPT = auto()

@@ -37,6 +37,7 @@ from tests.run.moderated import add_update, make_noise
 from tests.ui.cli.conftest import Run
 
 WITH_MERGES = {"model.vocab_size": VOCAB_SIZE, "model.merges": TOKENIZER.to_base64()}
+GROWN = {"model.num_layers": 2, "model.density": 1.0}
 
 
 def read_initial_weights(folder: RunFolder) -> dict[str, Any]:
@@ -83,7 +84,7 @@ def test_only_learning_a_tokenizer_needs_the_library(
     monkeypatch.setitem(sys.modules, "tokenizers", None)
     spikemesh.create(tmp_path / "bytes", preset="tiny", data=__file__)
     spikemesh.create(tmp_path / "given", preset="tiny", data=__file__, overrides=WITH_MERGES)
-    spikemesh.create(tmp_path / "continued", init_from=trained.file, preset="nano", data=__file__)
+    spikemesh.create(tmp_path / "continued", init_from=trained.file, overrides=GROWN, data=__file__)
     assert read_model(tmp_path / "continued").config.tokenizer.merges == TOKENIZER.merges
 
     monkeypatch.setattr("spikemesh.lm.create.Corpus.load", lambda *_, **__: pytest.fail("the dataset was scanned"))
@@ -174,14 +175,16 @@ def test_init_from_run_copies_weights_and_configs(trained: Any, tmp_path: Path, 
 
 
 @pytest.mark.parametrize("from_file", [True, False], ids=["file", "run"])
-def test_init_from_takes_only_the_train_config_from_a_preset(
+def test_init_from_keeps_the_shape_with_a_preset_that_has_no_model(
     trained: Any, tmp_path: Path, run: Run, from_file: bool
 ) -> None:
     source = trained.file if from_file else trained.folder.path
-    options = ("--preset", "sparse-1b", "--set", "model.surrogate_slope=0.75")
+    toml = tmp_path / "slow.toml"
+    toml.write_text("[train]\nlearning_rate = 0.001\n[outer]\ntopk_fraction = 0.125\n")
+    options = ("--preset", toml, "--set", "model.surrogate_slope=0.75")
     assert run("init", tmp_path / "new", "--from", source, *options)[0] == 0
     genesis = RunFolder(tmp_path / "new").read_genesis()
-    assert [genesis.train, genesis.outer] == [config.to_dict() for config in load_preset("sparse-1b")[1:]]
+    assert [genesis.train, genesis.outer] == [config.to_dict() for config in load_preset(toml)[1:]]
     assert genesis.model == {**trained.genesis.model, "surrogate_slope": 0.75}
 
 
@@ -264,7 +267,7 @@ def test_eval_data_with_splits_never_uses_the_validation_split(trained: Any, tmp
 
 @pytest.mark.parametrize(
     "setting",
-    ["model.d_model=64", "model.density=0.5", "model.shuffle_seed=1", "model.max_event=1", "model.norm=false"],
+    ["model.d_model=48", "model.density=0.5", "model.shuffle_seed=1", "model.max_event=1", "model.norm=false"],
 )
 def test_init_from_rejects_overrides_that_change_the_output(
     trained: Any, tmp_path: Path, run: Run, setting: str

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from markdown_it import MarkdownIt
 from msgspec.structs import replace
 
@@ -22,7 +23,7 @@ from spikemesh.errors import InvalidData
 from spikemesh.lm.dataset import list_dataset_names, read_run_dataset, read_validation_set
 from spikemesh.models.card import Description, render_card
 from spikemesh.models.earlier_run import EarlierRun
-from spikemesh.models.loading import SavedModel
+from spikemesh.models.loading import SavedModel, read_model
 from spikemesh.notices import Code
 from spikemesh.run.admin.credits import list_credited
 from spikemesh.run.config.site_config import About, SiteConfig, read_site_config, write_site_config
@@ -195,16 +196,29 @@ def test_an_invalid_ancestry_is_refused(fields: dict[str, Any]) -> None:
         decode_genesis(encode(replace(GENESIS, ancestry=Ancestry(**fields))))
 
 
-def test_a_preset_of_another_shape_causes_a_warning(
-    old: spikemesh.Run, tmp_path: Path, run: Run, caplog: pytest.LogCaptureFixture
-) -> None:
-    toml = tmp_path / "slow.toml"
-    toml.write_text("[train]\nlearning_rate = 0.001\n")
-    spikemesh.create(tmp_path / "same", init_from=old, preset="tiny")
-    spikemesh.create(tmp_path / "slow", init_from=old, preset=toml)
-    assert not find_logged(caplog, Code.MODEL_SHAPE_KEPT)
-    code, out, _ = run("init", tmp_path / "large", "--from", "storybook", "--preset", "dense-25m")
-    assert code == 0 and "keeps the shape of storybook" in out and "without --from" in out
+def test_a_grown_run_keeps_its_logits_and_its_credit(old: spikemesh.Run, tmp_path: Path, run: Run) -> None:
+    contribute(old.path, 1, "ada")
+    toml = tmp_path / "large.toml"
+    toml.write_text("[model]\nvocab_size = 512\nd_model = 64\nd_ff = 192\nnum_layers = 2\ndensity = 1.0\n")
+    wider = spikemesh.create(tmp_path / "wider", init_from=old, preset=toml)
+    code, out, _ = run("init", tmp_path / "deeper", "--from", wider.path, "--set", "model.num_layers=3")
+    assert code == 0 and "the model grows from" in out
+
+    config = read_model(tmp_path / "deeper").config
+    assert (config.vocab_size, config.d_model, config.d_ff, config.num_layers) == (257, 64, 192, 3)
+    assert read_credit(tmp_path / "deeper") == {"ada": 100}
+    tokens = torch.tensor([[*b"Once up"]])
+    logits, _ = spikemesh.open(tmp_path / "deeper").load_model()(tokens)
+    torch.testing.assert_close(logits, old.load_model()(tokens)[0], atol=1e-4, rtol=0)
+
+
+def test_a_shape_that_cannot_be_reached_is_refused_with_one_that_can(tmp_path: Path, run: Run) -> None:
+    command = "init", tmp_path / "new", "--from", "storybook", "--preset", "nano"
+    with pytest.raises(ValueError, match=r"are for model\.d_model=320.* do not fit model\.d_model=160") as error:
+        spikemesh.create(tmp_path / "new", init_from="storybook", preset="nano")
+    assert not (tmp_path / "new").exists()
+    fixes = re.findall(r"--set model\.\w+=[\d.]*\d", str(error.value))
+    assert run(*command, *" ".join(fixes).split())[0] == 0
 
 
 def test_generate_assumes_nothing_about_a_runs_text(old: spikemesh.Run, run: Run) -> None:

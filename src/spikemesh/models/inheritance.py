@@ -1,7 +1,8 @@
 """Read what a new run takes over from a trained model, for `spikemesh init --from`.
 
 A model file passes on its weights and its config, which includes the tokenizer. An earlier run also passes on its
-training config, its node's options, and what `earlier_run.py` reads.
+training config, its node's options, and what `earlier_run.py` reads. A spiking model grows if the preset or the
+overrides ask for a larger shape (see `spiking/model/growth.py`).
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from spikemesh.models.earlier_run import EarlierRun
 from spikemesh.models.loading import read_model
 from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import ModelConfig, ModelWeights
+from spikemesh.models.spiking.model.growth import can_grow, find_closest_shape, get_shape, iter_grown_tensors
 from spikemesh.models.transformers.family import TransformersFamily
 from spikemesh.models.transformers.source import choose_defaults
 from spikemesh.notices import Code, Notice
@@ -61,14 +63,15 @@ class PretrainedModel:
         Args:
             source: A run's folder, one of its restore points, or a model file.
             earlier: The run in `source`. None for a model file.
-            preset: The preset that supplies the training config. If None, the new run takes the training config of the
-                run in `source`, or that of the closest built-in preset if `source` is a model file.
-            overrides: Config values to replace. They must not change what the model computes.
+            preset: The preset that supplies the training config, and a spiking model's shape if it has a section
+                `[model]`. If None, the new run takes the training config of the run in `source`, or that of the closest
+                built-in preset if `source` is a model file.
+            overrides: Config values to replace. They must not change the model's predictions.
             public: Whether the new run is public.
-            on_notice: Receives a warning if `preset` describes a model of another shape.
+            on_notice: Is told if the model grows, or if it cannot take the shape of `preset`, not being a spiking one.
 
         Raises:
-            ValueError: If the overrides do not fit the weights.
+            ValueError: If the overrides do not fit the weights, or a spiking model cannot grow to the new shape.
             TicketError: If `source` has no model.
             InvalidData: If the file does not contain a spikemesh model.
         """
@@ -98,17 +101,27 @@ class PretrainedModel:
                 defaults = choose_defaults(family, configs.train)
                 configs = load_preset(preset, {}, type(family), family.files, defaults=defaults)
             if is_users_preset and _asks_for_other_shape(configs, family):
-                on_notice(_describe_kept_shape(source, preset))
+                if isinstance(family, SpikingFamily):
+                    source_values |= flatten_sections({"model": get_shape(configs.model)})
+                else:
+                    on_notice(_describe_kept_shape(source, preset))
             source_values |= flatten_sections({"train": configs.train.to_dict(), "outer": configs.outer.to_dict()})
             if earlier is not None and configs.train.step_size == 1:  # It was measured for the family's optimizers.
                 source_values["train.step_size"] = earlier.genesis.train["step_size"]
         configs = build_preset({**source_values, **overrides}, type(family), family.files)
-        if not _compute_the_same(configs.family, family):
+        grows = isinstance(family, SpikingFamily) and get_shape(configs.model) != get_shape(config)
+        before_growth = SpikingFamily(configs.model.replace(**get_shape(config))) if grows else configs.family
+        if not _compute_the_same(before_growth, family):
             new = {name: value for name, value in overrides.items() if source_values.get(name, value) != value}
             old = {name: source_values[name] for name in new}
             raise ValueError(
                 f"the weights of {source} are for {_format_values(old)} and do not fit {_format_values(new)}"
             )
+        if grows:
+            _check_growth(source, config, configs.model)
+            on_notice(_describe_growth(family, configs.family))
+            weights = file_weights or ModelWeights.from_flat(config, read_merged_weights(source).theta)
+            return cls(configs, iter_grown_tensors(weights, configs.model), preset)
         if file_weights is None:
             return cls(configs, _iter_tensors(family, read_merged_weights(source).theta), preset)
         return cls(configs, ((name, file_weights.get_floats(name)) for name in file_weights.tensors), preset)
@@ -133,9 +146,37 @@ def _asks_for_other_shape(preset: Preset, family: Family) -> bool:
 def _describe_kept_shape(source: Path, preset: str | Path) -> Notice:
     return Notice.warning(
         Code.MODEL_SHAPE_KEPT,
-        f"warning: the model keeps the shape of {source}, because trained weights cannot be resized. The preset "
+        f"warning: the model keeps the shape of {source}, because only spiking models can grow. The preset "
         f"{preset} supplies only the training hyperparameters",
         hint="For a model of the preset's shape, create the run without --from.",
+    )
+
+
+def _check_growth(source: Path, old: ModelConfig, new: ModelConfig) -> None:
+    """Raise a `ValueError` that names the shapes that would work, unless a model can grow from `old` to `new`."""
+    if can_grow(old, new):
+        return
+    old_shape = get_shape(old)
+    new_shape = get_shape(new)
+    changed = [name for name in old_shape if old_shape[name] != new_shape[name]]
+    have = _format_values({f"model.{name}": old_shape[name] for name in changed})
+    want = _format_values({f"model.{name}": new_shape[name] for name in changed})
+    closest = find_closest_shape(old, new)
+    fixes = " ".join(f"--set model.{name}={value}" for name, value in closest.items() if value != new_shape[name])
+    message = (
+        f"the weights of {source} are for {have} and do not fit {want}. A model can grow only to more blocks and to "
+        f"whole multiples of its widths, and then has the density 1. For the closest such shape, pass {fixes}."
+    )
+    if presets := [name for name in PRESET_NAMES if can_grow(old, load_preset(name).model)]:
+        message += f" These presets fit too: {', '.join(presets)}."
+    raise ValueError(f"{message} To keep the shape, pass no preset, or a TOML file without the section [model]")
+
+
+def _describe_growth(old: Family, new: Family) -> Notice:
+    return Notice.info(
+        Code.MODEL_GROWN,
+        f"the model grows from {old.num_parameters:,} to {new.num_parameters:,} trainable parameters, and starts with "
+        "the same predictions",
     )
 
 

@@ -96,6 +96,16 @@ def test_new_run_continues_the_same_function(created: spikemesh.Run, tmp_path: P
     assert train(new).statistics().num_updates > 0
 
 
+def test_a_preset_of_another_shape_causes_a_warning(tmp_path: Path, run: Run) -> None:
+    source = SOURCE.replace("8", "self.config.width").replace(
+        "dropout: float = 0.0", "dropout: float = 0.0; width: int = 8"
+    )
+    old = spikemesh.create(tmp_path / "old", model=write_source(tmp_path / "wide.py", source), data=TEXT)
+    (tmp_path / "wide.toml").write_text("[model]\nwidth = 16\n")
+    code, out, _ = run("init", tmp_path / "new", "--from", old.path, "--preset", tmp_path / "wide.toml")
+    assert code == 0 and "keeps the shape of" in out and "without --from" in out
+
+
 def test_torchrun_takes_the_file(created: spikemesh.Run, tmp_path: Path) -> None:
     launch = [sys.executable, "-m", "torch.distributed.run", "--local-addr", "127.0.0.1", "--nproc-per-node", "2"]
     as_separate_machines = ["--no-python", "sh", "-c", 'SPIKEMESH_FAMILIES="$SPIKEMESH_FAMILIES-$RANK" exec "$@"', "sh"]

@@ -85,7 +85,8 @@ def init(
         typer.Option(
             "--from",
             help="Start from a trained model: another run's folder, one of its restore points, a model file, or "
-            "`storybook` for the shipped model. The new run keeps the model's architecture and tokenizer. "
+            "`storybook` for the shipped model. The new run keeps the model's tokenizer and predictions. A spiking "
+            "model grows if --preset or --set ask for more blocks or for whole multiples of its widths. "
             "A run also passes on its name, its credit, whether it is public, its node's options, its current "
             "dataset and hyperparameters. A model file gets the hyperparameters of the preset that is closest to its "
             "model. --data and --preset replace these. With a --model of your own, this is its checkpoint: a PyTorch "
@@ -172,6 +173,7 @@ def init(
       spikemesh init my-run --data hf:HuggingFaceFW/fineweb-edu:sample-10BT --tokens 1B
       spikemesh init my-run --preset nano --set model.d_model=256
       spikemesh init my-run --public --preset dense-85m --guests 100 --link 250/40 --monthly-gb 2000
+      spikemesh init larger-run --from my-run --preset dense-350m
       spikemesh init my-run --model my_model.py --from checkpoint.pt --tokenizer tokenizer.json
       spikemesh init --show nano > my-preset.toml
     """
