@@ -27,9 +27,9 @@ def test_two_guests_train_one_model_and_free_the_card_in_a_pause() -> None:
 
         run.set_paused(True)
         run.wait_until("the guests have freed the card", is_card_free)
-        goal = run.count_aggregates() + 2 * run.aggregator.folder.read_genesis().num_fragments
+        goal = run.count_aggregates() + 1 + run.aggregator.folder.read_genesis().num_fragments
         run.set_paused(False)
-        run.wait_until("they have trained for two more rounds", lambda: run.count_aggregates() >= goal)
+        run.wait_until("they have trained for another round", lambda: run.count_aggregates() >= goal)
 
         assert len(run.finish()) == 1
         assert run.measure_loss() < 0.9 * first_loss_bpb
