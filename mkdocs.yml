@@ -6,11 +6,8 @@ exclude_docs: |
   *.py
   *.c
   __pycache__/
-not_in_nav: |
-  /decisions/[0-9]*.md
 hooks:
   - docs/hooks.py
-  - docs/planner_tables.py
   - docs/playground/build.py
 watch: [src, runtime, benchmarks/results]
 
@@ -67,81 +64,54 @@ plugins:
             docstring_options: { warn_missing_types: false, warn_unknown_params: true }
 
 nav:
-  - Home: index.md
-  - Playground: playground/index.html
-  - Tutorial: tutorial.md
-  - How-to guides:
+  - Start:
+      - index.md
       - how-to/install.md
+      - tutorial.md
+  - Playground: playground/index.html
+  - Guides:
       - how-to/volunteer.md
       - how-to/organize.md
+      - how-to/moderate.md
       - how-to/train-together.md
-      - how-to/pretrained.md
+      - how-to/choose-a-model.md
+      - how-to/datasets.md
       - how-to/own-architecture.md
       - how-to/attach.md
-      - how-to/dashboard.md
-      - how-to/group.md
-      - how-to/moderate.md
-      - how-to/large-models.md
-      - how-to/datasets.md
-      - how-to/bucket.md
       - how-to/merge-checkpoints.md
       - how-to/run-a-model.md
-      - how-to/c-runtime.md
-      - how-to/hugging-face.md
       - how-to/python.md
+      - how-to/dashboard.md
       - how-to/troubleshoot.md
   - Concepts:
       - concepts/training.md
-      - concepts/exact-merge.md
+      - concepts/public-runs.md
       - concepts/models.md
-      - concepts/scaling.md
-      - design/merging.md
-      - design/threat-model.md
-      - design/untrusted-inputs.md
+      - concepts/security.md
   - Reference:
       - reference/cli.md
       - reference/config.md
       - reference/api.md
       - reference/snn.md
       - reference/storybook.md
-      - reference/compatibility.md
       - reference/glossary.md
-      - Specifications:
-          - design/membership.md
-          - design/rival-resets.md
-          - design/partitions.md
-          - design/going-back.md
-          - design/aggregation.md
-          - design/audits.md
-          - design/one-pc.md
-          - design/steering.md
-          - design/continuing.md
-          - design/weighting.md
-          - design/buffers.md
-          - design/wire-format.md
-          - design/store.md
-          - design/restore-points.md
-          - design/model-file.md
-          - design/tokenizer.md
-          - design/datasets.md
-          - design/home-networks.md
-          - design/failures.md
-          - design/gpus.md
-          - design/bucket.md
-          - design/speedup.md
-          - design/ladder.md
-          - design/installer.md
-          - design/windows-build.md
-          - design/limits.md
-  - Results:
+      - reference/compatibility.md
+  - Specifications:
+      - design/membership.md
+      - design/aggregation.md
+      - design/wire-format.md
+      - design/store.md
+      - design/model-file.md
+      - design/merging.md
+      - design/datasets.md
+      - design/limits.md
+      - design/untrusted-inputs.md
+  - Benchmarks:
       - benchmarks/index.md
-      - claims.md
-      - findings.md
       - benchmarks/all-results.md
-  - Development:
-      - CONTRIBUTING.md
+  - Project:
       - ARCHITECTURE.md
+      - CONTRIBUTING.md
       - how-to/extend.md
-      - decisions/index.md
       - SECURITY.md
       - CHANGELOG.md

@@ -35,7 +35,6 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         "reference/cli.md": render_cli(),
         "reference/config.md": render_config(),
         "benchmarks/all-results.md": render_results(),
-        "decisions/index.md": render_decisions(),
     }
     for uri, blocks in generated.items():
         files.append(File.generated(config, uri, content="\n\n".join(blocks) + "\n"))
@@ -109,14 +108,6 @@ def render_results() -> Iterator[str]:
                 check = f"{'meets' if line['holds'] else '**misses**'} {_format_cell(line['target'])}"
             rows.append(f"| {' | '.join(cells)} | {check} |")
         yield "\n".join(rows)
-
-
-def render_decisions() -> Iterator[str]:
-    """Yield the Markdown blocks of the index of decision records."""
-    paths = sorted((ROOT / "docs" / "decisions").glob("[0-9]*.md"))
-    yield "# Decision records"
-    yield "Each record explains one design choice that could surprise a reader, and the evidence for it."
-    yield "\n".join(f"- [{path.read_text().splitlines()[0].lstrip('# ')}]({path.name})" for path in paths)
 
 
 def _format_cell(value: object) -> str:

@@ -14,12 +14,14 @@ from typing import Any
 import pytest
 import typer
 
+import spikemesh
 from spikemesh.lm.presets import DEFAULT_PRESET, load_preset, parse_overrides
 from spikemesh.run.config.node_config import parse_options
 from spikemesh.ui.cli import build_app
 
 ROOT = Path(__file__).parent.parent
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+OLD_GUIDES = (ROOT / "tests" / "guides_3_1.txt").read_text()
 SHELL_BLOCK = re.compile(r"^ *```(?:sh|bash|shell)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 MAKEFILES = (ROOT / "Makefile").read_text() + (ROOT / ".ci" / "windows" / "targets.mk").read_text()
 MAKE_TARGETS = set(re.findall(r"^([a-z][a-z0-9-]*):", MAKEFILES, re.MULTILINE))
@@ -107,12 +109,27 @@ def test_wrong_commands_are_found(command: str, problem: str) -> None:
     assert problem in found
 
 
+def test_reference_shows_exactly_the_package_s_own_names() -> None:
+    entries = re.findall(r"^::: .*\.(\w+)$", (ROOT / "docs" / "reference" / "api.md").read_text(), re.MULTILINE)
+    assert sorted(entries) == sorted(spikemesh.__all__)
+
+
+def read_sessions(page: str) -> str:
+    return "\n".join(re.findall(r"^```pycon\n(.*?)^```", page, re.MULTILINE | re.DOTALL))
+
+
+SESSIONS = {
+    read_sessions(OLD_GUIDES.partition("# docs/how-to/python.md")[2].partition("\n# docs/")[0]): "3.1",
+    read_sessions((ROOT / "docs" / "how-to" / "python.md").read_text()): "current",
+}
+"""While the guide has the same examples as in 3.1, they run only once."""
+
+
 @pytest.mark.long
-def test_python_guide_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("session", SESSIONS, ids=SESSIONS.values())
+def test_python_guide_examples_run(session: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    # doctest would read a closing code fence as expected output.
-    text = (ROOT / "docs" / "how-to" / "python.md").read_text().replace("```", "")
-    examples = doctest.DocTestParser().get_doctest(text, {}, "python.md", "docs/how-to/python.md", 0)
+    examples = doctest.DocTestParser().get_doctest(session, {}, "python.md", "docs/how-to/python.md", 0)
     failed, attempted = doctest.DocTestRunner().run(examples)
     assert failed == 0
     assert attempted >= 10

@@ -28,16 +28,15 @@ def test_make_results_changes_nothing() -> None:
     assert list(find_changes(ROOT)) == [], "Run `make results`."
 
 
-@pytest.mark.parametrize("name", ["README.md", "docs/benchmarks/index.md"])
-def test_every_table_of_results_is_generated(name: str) -> None:
-    lines = (ROOT / name).read_text().splitlines()
+def test_every_table_of_results_is_generated() -> None:
+    lines = (ROOT / "docs" / "benchmarks" / "index.md").read_text().splitlines()
     headers = {line for line, next_line in itertools.pairwise(lines) if next_line.startswith("|--")}
     rows = [line for line in lines if line.startswith("| ") and line not in headers]
     typed_rows = [row for row in rows if "<!--" not in row]
     assert typed_rows == []
 
 
-@pytest.mark.parametrize("name", ["README.md", "docs/benchmarks/index.md", "docs/claims.md"])
+@pytest.mark.parametrize("name", ["README.md", "docs/benchmarks/index.md"])
 def test_every_loss_in_a_sentence_is_generated(name: str) -> None:
     text = re.sub(rf"-->{FIGURE}( \|.*)?", "", (ROOT / name).read_text())
     typed = re.findall(r"(?<!up to )\b\d+\.\d+ (?:bpb|bits per byte|nats)", text)

@@ -30,7 +30,7 @@ def test_command_of_a_guide_may_have_other_values(line: str) -> None:
     [
         "make demo",
         "rm -r runs/open",
-        "spikemesh admin sync runs/open",
+        "spikemesh admin retract runs/open 9b1de4a07c",
         "spikemesh join TICKET --device cpu",
         "spikemesh init runs/open --public --set outer.round_s=8",
     ],

@@ -1,30 +1,48 @@
 from . import errors
 from .api import create, join, open
-from .checkpoint import inspect
+from .checkpoint.inspect import inspect
+from .checkpoint.plan.options import MergeOptions
+from .checkpoint.report import MergeReport
 from .diloco.attached.swarm import Swarm, attach
 from .diloco.attached.transformers import SwarmCallback
 from .lm.family import Family, FamilyConfig
-from .models.evaluation import evaluate
+from .models.evaluation import Evaluation, evaluate
 from .models.generation import generate, watch
 from .models.spiking.export.export import export_hf
 from .models.spiking.merging import merge, verify
 from .models.spiking.model.module import SpikingLM
 from .notices import Code, Notice
+from .run.admin.history import LogEntry, Member, Members
+from .run.admin.outcome import GuestWork, Outcome
+from .run.admin.steering import RunSettings
 from .run.handle import Run
+from .run.monitor.statistics import ValidationPoint
+from .run.restore.points import RestorePoint
 from .ui.display.spike_figure import SpikeFigure
 
 __version__: str
 
 __all__ = [
     "Code",
+    "Evaluation",
     "Family",
     "FamilyConfig",
+    "GuestWork",
+    "LogEntry",
+    "Member",
+    "Members",
+    "MergeOptions",
+    "MergeReport",
     "Notice",
+    "Outcome",
+    "RestorePoint",
     "Run",
+    "RunSettings",
     "SpikeFigure",
     "SpikingLM",
     "Swarm",
     "SwarmCallback",
+    "ValidationPoint",
     "attach",
     "create",
     "errors",

@@ -19,7 +19,7 @@ from tests.kernels.driver import require_commands
 
 pytestmark = pytest.mark.long
 
-GUIDE = RUNTIME.parent / "docs" / "how-to" / "c-runtime.md"
+GUIDE = RUNTIME.parent / "docs" / "how-to" / "run-a-model.md"
 (BUILD_COMMAND,) = re.findall(r"^// +(cc .+)", (RUNTIME / "example.c").read_text("utf-8"), re.MULTILINE)
 
 

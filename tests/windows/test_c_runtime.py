@@ -17,7 +17,7 @@ from testbed.runtime.models import write_tiny_models
 from testbed.runtime.programs import RUNTIME, TARGETS, WARNINGS, Target, build_driver, run
 
 COMPILER = "x86_64-w64-mingw32-gcc-posix"
-GUIDE = RUNTIME.parent / "docs" / "how-to" / "c-runtime.md"
+GUIDE = RUNTIME.parent / "docs" / "how-to" / "run-a-model.md"
 (BUILD_COMMAND,) = re.findall(r"^cc (.+)", GUIDE.read_text(), re.MULTILINE)
 (WINDOWS_OPTION,) = re.findall(r"`(-Wa,.+?)`", GUIDE.read_text())
 

@@ -24,9 +24,10 @@ class Example:
 
     @classmethod
     def from_readme(cls) -> Example:
-        block = SHELL_BLOCK.search((ROOT / "README.md").read_text())[1]
+        blocks = SHELL_BLOCK.findall((ROOT / "README.md").read_text())
+        block = next(block for block in blocks if block.startswith("spikemesh "))
         init, join = (tuple(shlex.split(line)[1:]) for line in block.replace("\\\n", " ").splitlines())
-        assert init[0] == "init" and join == ("join", init[1]), "the README no longer starts with `init` and `join`"
+        assert init[0] == "init" and join == ("join", init[1]), "the README no longer shows `init` and `join`"
         return cls(init, join)
 
     @property

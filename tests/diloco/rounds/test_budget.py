@@ -77,7 +77,7 @@ async def test_retracting_a_spammer_returns_the_budget_and_restarts_the_workers(
 @each_backend
 @pytest.mark.genesis(make_budget_genesis(2))
 async def test_workers_follow_the_budget_up_and_down(mesh: Mesh, tmp_path: Path) -> None:
-    """Case D6. The admin extends a finished run in place, and then ends it early."""
+    """The admin extends a finished run in place, and then ends it early."""
     admin = await mesh.join(0, is_training=False)
     await mesh.join(1)
     worker, trainer = mesh.make_worker(1, tmp_path)

@@ -417,7 +417,7 @@ async def test_restored_backup_continues_after_its_last_published_round(mesh: Me
 
 @each_backend
 async def test_restored_backup_keeps_its_key_when_its_later_updates_arrive(mesh: Mesh, tmp_path: Path) -> None:
-    """Case N1. The backup trains offline first, so it reuses the sequence numbers of the updates that it has lost."""
+    """The backup trains offline first, so it reuses the sequence numbers of the updates that it has lost."""
     admin = await mesh.join(0)
     for seq in (1, 2):
         await admin.publish(*make_update(1, seq, time_s=int(mesh.clock.time_s())))

@@ -1,4 +1,4 @@
-"""Tests that size estimates match the models that are built, and the table in docs/concepts/models.md."""
+"""Tests that size estimates match the models that are built, and the table in docs/how-to/choose-a-model.md."""
 
 from __future__ import annotations
 
@@ -75,22 +75,11 @@ def test_update_size_matches_the_benchmark() -> None:
         assert Footprint(1 << 20, density).update_bytes / (1 << 20) == pytest.approx(per_coordinate[name], rel=0.02)
 
 
-def test_documented_table_matches_the_estimates() -> None:
-    text = (ROOT / "docs" / "concepts" / "models.md").read_text()
+def test_documented_table_has_the_size_of_each_preset() -> None:
+    text = (ROOT / "docs" / "how-to" / "choose-a-model.md").read_text()
     for name in PRESET_NAMES:
-        size = estimate_size(load_preset(name))
-        spiking = estimate_spiking_size(load_preset(name).model)
-        cells = [
-            f"`{name}`",
-            f"{size.num_parameters:,}",
-            f"{size.num_weights:,}",
-            format_bytes(size.train_bytes),
-            format_bytes(spiking.inference_bytes["int8"]),
-            f"{spiking.operations:,}",
-            format_bytes(size.update_bytes),
-        ]
-        row = " | ".join(cells)
-        assert f"| {row} |" in text, row
+        layout = load_preset(name).model.layout
+        assert f"| `{name}` | {layout.num_parameters:,} | {layout.num_weights:,} |" in text
 
 
 def test_plan_prints_the_model_size_as_text_and_json(run: Run) -> None:

@@ -52,7 +52,7 @@ def test_new_workers_warmup_does_not_depend_on_the_length_of_the_run(budget_toke
 
 @given(st.lists(st.floats(0, 1)), st.floats(0, 1))
 def test_learning_rate_never_rises_faster_than_the_warmup(progresses: list[float], decay_ratio: float) -> None:
-    """Case D6. Progress jumps back when the budget is raised, or when updates are removed."""
+    """Progress jumps back when the budget is raised, or when updates are removed."""
     train_config = TrainConfig(warmup_steps=4, decay_ratio=decay_ratio)
     last_lr = 0.0
     for progress in progresses:

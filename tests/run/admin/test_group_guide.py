@@ -1,4 +1,4 @@
-"""Run every command of docs/how-to/group.md, in order, on a real group."""
+"""Run every command of docs/how-to/moderate.md from "Name sealers" on, in order, on a real group."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ class Guide:
     """Runs the page section by section, after replacing each key of `values` in its commands."""
 
     def __init__(self, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-        page = (ROOT / "docs" / "how-to" / "group.md").read_text()
-        self.sections = re.split(r"^## ", page, flags=re.MULTILINE)[1:]
+        page = (ROOT / "docs" / "how-to" / "moderate.md").read_text()
+        self.sections = re.split(r"^## ", page[page.index("## Name sealers") :], flags=re.MULTILINE)[1:]
         self.values: dict[str, str] = {}
         self._run = run
         self._monkeypatch = monkeypatch

@@ -86,7 +86,6 @@ def join_member(founder: Path, folder: Path) -> spikemesh.Run:
 def test_a_member_starts_a_new_run_after_a_stolen_key_has_erased_the_model(
     template: PoisonedRun, tmp_path: Path, run: Run
 ) -> None:
-    """Case N3."""
     stolen = template.copy(tmp_path / "stolen").path
     trained = read_merged_weights(stolen)
     with join_member(stolen, tmp_path / "member") as member:

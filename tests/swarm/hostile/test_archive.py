@@ -14,7 +14,6 @@ from tests.swarm.node.mesh import ROUND_S, Mesh, each_backend
 
 
 async def test_many_records_with_one_delta_push_out_only_one_delta(mesh: Mesh) -> None:
-    """Case N2."""
     admin = await mesh.join(0, budget_bytes=0)
     honest = await mesh.publish(0, 10)
     await mesh.seal()

@@ -117,7 +117,7 @@ async def test_peer_that_always_claims_another_roster_gets_the_decisions_once_pe
 @pytest.mark.parametrize("retract", [False, True])
 @pytest.mark.on_disk
 async def test_ban_survives_a_backup_that_trains_a_longer_history(mesh: Mesh, retract: bool, tmp_path: Path) -> None:
-    """Case N1. The admin returns to a folder from before the ban, and seals while the member is offline."""
+    """The admin returns to a folder from before the ban, and seals while the member is offline."""
     await mesh.join(0)
     await mesh.join(1)
     await mesh.join(ATTACKER)

@@ -41,7 +41,7 @@ def save_addresses(node: Node) -> tuple[PeerAddress, ...]:
 
 
 async def test_false_addresses_do_not_separate_members_across_a_restart(cluster: Cluster) -> None:
-    """Case N5. The follower reports false addresses for two members while each is waiting for the other."""
+    """The follower reports false addresses for two members while each is waiting for the other."""
     first = await cluster.start(1)
     second = await cluster.start(2, first)
     follower = await cluster.start(ATTACKER, first, second, invite=None, prepare=forge_addresses)
@@ -103,7 +103,7 @@ async def test_followers_find_each_other_and_spread_the_model_without_a_member(c
 async def test_slow_followers_that_claim_a_newer_manifest_do_not_delay_the_admin(
     cluster: Cluster, has_member: bool
 ) -> None:
-    """Case N6. A command on a stopped node waits for the node to start."""
+    """A command on a stopped node waits for the node to start."""
 
     def claim_newer(_request: Message, reply: Message) -> Message:
         newer = Rank(ResetRef(0, 10**6, bytes(32)), 1, 0, bytes(32))

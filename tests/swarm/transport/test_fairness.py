@@ -29,7 +29,7 @@ async def open_request(connection, num_bytes, body):
 @pytest.mark.parametrize("limiter", [None, 1e9], ids=["unlimited", "limited"])
 @pytest.mark.parametrize("is_invited", [True, False])
 async def test_unread_replies_do_not_lock_out_a_newcomer(world, limiter, is_invited):
-    """Case N4. The newcomer counts as a member, if at all, only once its greeting has been handled."""
+    """The newcomer counts as a member, if at all, only once its greeting has been handled."""
     members = set()
     requests = []
 
@@ -53,7 +53,7 @@ async def test_unread_replies_do_not_lock_out_a_newcomer(world, limiter, is_invi
 
 
 async def test_outsiders_requests_share_one_memory_budget(world):
-    """Case N9. The outsider announces far more than the budget. A smaller request still gets through."""
+    """The outsider announces far more than the budget. A smaller request still gets through."""
     limits = Limits(**PATIENT)
     node = await world.start_node(limits=limits, is_member=lambda peer: False)
     outsider = await world.connect_outsider(node)

@@ -394,7 +394,7 @@ def test_sync_fails_if_its_bucket_is_unreachable_and_warns_if_it_is_empty(
 
 
 def test_named_invite_lists_other_members_even_while_this_node_is_stopped(stopped: PoisonedRun) -> None:
-    """Case N5: a follower must not get its key or its relay into the ticket."""
+    """A follower must not get its key or its relay into the ticket."""
     folder = RunFolder(stopped.path)
     follower = PeerAddress(id=bytes(32), addresses=("127.0.0.1:9",), relay_url="https://follower.example/")
     peers = tuple(PeerAddress(id=peer_id(n), addresses=(f"127.0.0.1:{n}",)) for n in (11, 12, 13))

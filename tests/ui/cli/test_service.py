@@ -29,7 +29,7 @@ def read_setting(name: str) -> list[str]:
 
 
 def test_unit_restarts_only_after_errors_that_may_go_away() -> None:
-    specification = (ROOT / "docs" / "design" / "failures.md").read_text("utf-8")
+    specification = (ROOT / "docs" / "how-to" / "troubleshoot.md").read_text("utf-8")
     restarts = dict(re.findall(r"^\| (\d+) \|.*\| (yes|no) \|$", specification, re.MULTILINE))
     assert restarts.pop("0") == "no" and read_setting("Restart") == ["on-failure"]
     of_other_commands = (Divergence, CheckpointError, ModerationError)

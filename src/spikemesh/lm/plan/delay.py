@@ -1,6 +1,6 @@
 """Estimate how long a guest's work on a fragment takes to come back to it in an aggregate.
 
-The formula is short, and only as good as its fit to the simulated swarms of `benchmarks public_run --part delay`.
+The formula is short, and only as good as its fit to the simulated swarms of the benchmark `public_run`.
 """
 
 from __future__ import annotations

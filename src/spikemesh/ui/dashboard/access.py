@@ -1,4 +1,4 @@
-"""Decide who may read the dashboard, and who may use its controls. docs/design/threat-model.md has the attacks.
+"""Decide who may read the dashboard, and who may use its controls. docs/concepts/security.md has the attacks.
 
 Reading needs a loopback address, or else the server's token. The controls also need the user's *secret*. It is in a
 file that only the user can read, and reaches their browser in the fragment of a link.

@@ -36,7 +36,7 @@ from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
 
-PAGE = (ROOT / "docs" / "how-to" / "hugging-face.md").read_text()
+PAGE = (ROOT / "docs" / "how-to" / "run-a-model.md").read_text()
 HOSTILE_NAMES = ["`<script>x</script>", "a|b` [x](http://y) \\", '` ![](x) "\U0001d400": &lt;']
 
 
