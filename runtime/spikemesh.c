@@ -1073,7 +1073,7 @@ static void load_config(Loader *loader, Config *config) {
     require(loader, take_word(loader) == INDEX_MAGIC,
             "this is not a model file with an index for the runtime. `spikemesh export` without --dense writes one");
     uint32_t version = take_word(loader);
-    require(loader, version >= INDEX_VERSION, "the file has the architecture of spikemesh 2.0, and needs its runtime");
+    require(loader, version >= INDEX_VERSION, "the file needs an earlier version of this runtime");
     require(loader, version <= INDEX_VERSION, "the file needs a later version of this runtime");
     config->format = (Format)take_setting(loader, FLOAT32, INT4);
     config->vocab_size = take_setting(loader, FIRST_MERGED_TOKEN, NO_TOKEN);

@@ -12,6 +12,6 @@ All expected errors derive from `spikemesh.errors.SpikemeshError`. Names are imp
 
 import lazy_loader
 
-__version__ = "3.1.0"
+__version__ = "4.0.0.dev0"
 
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -230,6 +230,21 @@ def advise_upgrade(*, may_be_earlier: bool = False) -> str:
     return f"This spikemesh is probably too old. To upgrade it, {how}."
 
 
+def check_format(what: object, found: int, readable: int, error: type[SpikemeshError] = UnsupportedFormat) -> None:
+    """Refuse stored data that this version cannot read, and name the way out. Check this before decoding the rest.
+
+    Args:
+        what: The subject of the message, such as a path.
+        found: The number of its format.
+        readable: The number that this version reads.
+        error: The class to raise, for a caller that would take `InvalidData` for damage and discard the data.
+    """
+    if found != readable:
+        go_back = "Use the version that wrote it. With that, `spikemesh export` saves a run's model for `init --from`."
+        problem = f"{what} has format {found}, but this spikemesh reads format {readable}."
+        raise error(problem, hint=advise_upgrade() if found > readable else go_back)
+
+
 def check_is_list(value: object, what: str) -> None:
     """Raise `ValueError` if `value` is a single string, path or mapping instead of a list of them."""
     for single_type, kind in ((Mapping, "state dict"), (PathLike, "path"), (str, "string")):

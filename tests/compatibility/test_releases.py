@@ -93,7 +93,7 @@ def test_old_model_is_refused(command: str, run: Run, tmp_path: Path, monkeypatc
     files = {"old": OLD_MODEL, "new": ROOT / VERSIONS[-1] / "models" / "int8.safetensors"}
     code, _, error = run(*(files.get(word, word) for word in command.split()))
     assert code != 0
-    assert "spikemesh 2.0" in error and "upgrade" not in error
+    assert "may be older" in error
     assert not any(tmp_path.glob("out*"))
 
 
@@ -103,7 +103,7 @@ def test_old_model_is_not_merged_as_an_ordinary_checkpoint(tmp_path: Path) -> No
     del metadata[WEIGHT_FORMAT_KEY]  # It now counts as a dense file, which a merge need not convert.
     path = tmp_path / "dense.safetensors"
     path.write_bytes(write_tensors(view_weights(data), metadata))
-    with pytest.raises(InvalidData, match=r"spikemesh 2\.0"):
+    with pytest.raises(InvalidData, match="may be older"):
         spikemesh.merge([path], out=None)
 
 
@@ -117,7 +117,7 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.long
 def test_old_model_is_refused_in_c(program: Path) -> None:
-    with pytest.raises(RuntimeError, match=r"spikemesh 2\.0"):
+    with pytest.raises(RuntimeError, match="earlier version"):
         programs.run([program, OLD_MODEL])
 
 

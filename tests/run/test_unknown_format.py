@@ -25,5 +25,5 @@ def test_unknown_format_is_rejected_without_changes(subcommand: str, tmp_path: P
     before = read_files(folder)
     code, _, err = run(subcommand, folder)
     assert code == 3
-    assert f"this run uses format {FORMAT + 1}" in err and err.count("\n") == 1
+    assert f"this run has format {FORMAT + 1}" in err and err.count("\n") == 1
     assert read_files(folder) == before

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.errors import CheckpointError, InvalidData
+from spikemesh.errors import CheckpointError, InvalidData, check_format
 from spikemesh.kernels import MAX_WEIGHT
 from spikemesh.kernels.merge.methods import METHODS
 
@@ -163,11 +163,12 @@ def read_recipe(metadata: Mapping[str, str], *, path: Path | str = "this file") 
     try:
         stored = msgspec.json.decode(text, type=dict[str, object])
         version = msgspec.convert(stored.pop("format", None), int)
+        check_format(f"the merge recipe in {path}", version, FORMAT)
         recipe = _parse_recipe(stored)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidData(f"the merge recipe in {path} is corrupt: {error!s:.200}") from error
     is_known = recipe.method in METHODS and recipe.dtype in ("keep", *DTYPES) and recipe.integers in INTEGER_POLICIES
-    if version != FORMAT or not is_known or not recipe.sources:
+    if not is_known or not recipe.sources:
         raise InvalidData(f"the merge recipe in {path} is not supported by this version of spikemesh: {text:.200}")
     return recipe
 

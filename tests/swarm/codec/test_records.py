@@ -345,7 +345,7 @@ def test_encode_rejects_invalid_genesis() -> None:
 
 @pytest.mark.parametrize("version", [FORMAT - 1, FORMAT + 1])
 def test_decode_rejects_genesis_of_unknown_format(version: int) -> None:
-    with pytest.raises(UnsupportedFormat, match=f"uses format {version}"):
+    with pytest.raises(UnsupportedFormat, match=f"has format {version}"):
         decode_genesis(msgspec.msgpack.encode({"format": version}))
 
 

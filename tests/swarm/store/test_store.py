@@ -39,11 +39,3 @@ def test_unknown_format_is_refused(folder: Path, monkeypatch: pytest.MonkeyPatch
     with pytest.raises(StoreError, match="has format 1") as error:
         Store.open(folder)
     assert not isinstance(error.value, StateDamaged)
-
-
-def test_folder_of_an_older_version_does_not_count_as_damaged(folder: Path) -> None:
-    (folder / "blobs").mkdir(parents=True)
-    (folder / "node.sqlite").touch()
-    with pytest.raises(StoreError) as error:
-        Store.open(folder)
-    assert not isinstance(error.value, StateDamaged)

@@ -13,13 +13,17 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
-from spikemesh.errors import InvalidData
+from spikemesh.errors import InvalidData, StoreError, check_format
 from spikemesh.swarm.codec import Tensors, iter_tensor_file_parts, open_vectors
 from spikemesh.swarm.codec.checksum import append_checksum, verify_file
+from spikemesh.swarm.codec.tensors import read_file_metadata
 from spikemesh.utils.coordinates import Vector, is_finite
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.files import open_reader, read_at, remove_file
+
+FORMAT = 1
+"""The file's metadata states this number. That of the first format may be missing."""
 
 
 class SavedStates:
@@ -43,7 +47,7 @@ class SavedStates:
         All others but `keep` are deleted first, so the folder never holds more than two.
         """
         self.delete_others(keep)
-        parts = append_checksum(iter_tensor_file_parts(state, keep_order=True))
+        parts = append_checksum(iter_tensor_file_parts(state, {"format": str(FORMAT)}, keep_order=True))
         write_file_atomic(self.get_path(seq), parts, cache=False)
 
     def delete_others(self, seq: int | None) -> None:
@@ -56,10 +60,20 @@ class SavedStates:
 
 @contextlib.contextmanager
 def open_state(path: Path) -> Iterator[Mapping[str, Vector]]:
-    """Open a saved state, whose vectors stay on disk. Raise `InvalidData` if it is damaged."""
+    """Open a saved state, whose vectors stay on disk.
+
+    Raises:
+        InvalidData: If it is damaged.
+        StoreError: If it has another format. Training must not go on, because that would replace the file.
+    """
     num_bytes = verify_file(path)
     with os_errors("reading", path), open_reader(path) as file:
-        state = open_vectors(partial(read_at, file.fileno()), num_bytes)
+        read = partial(read_at, file.fileno())
+        number = read_file_metadata(read, num_bytes).get("format", "1")
+        if not number.isdecimal():
+            raise InvalidData(f"its format is not a number: {number!r:.80}")
+        check_format(path, int(number), FORMAT, StoreError)
+        state = open_vectors(read, num_bytes)
         if not all(map(is_finite, state.values())):
             raise InvalidData("it contains NaN or infinity")
         yield state

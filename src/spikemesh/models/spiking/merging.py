@@ -25,14 +25,13 @@ import numpy as np
 from spikemesh import checkpoint
 from spikemesh.checkpoint.conversion import Conversion
 from spikemesh.checkpoint.io.source import Checkpoint, Tensor, TensorInfo, TensorView
-from spikemesh.errors import CheckpointError, InvalidData
+from spikemesh.errors import CheckpointError, InvalidData, UnsupportedFormat
 from spikemesh.kernels import ALL_DTYPES
 from spikemesh.lm.tokenizer.bpe import HASH_BYTES
 from spikemesh.models.spiking.model.config import ModelConfig
 from spikemesh.models.spiking.model.file_format import read_model_file
 from spikemesh.models.spiking.model.metadata import (
     MODEL_KEY,
-    OldArchitecture,
     build_model_metadata,
     parse_model_metadata,
 )
@@ -91,10 +90,10 @@ def _make_index(config: ModelConfig, outputs: Sequence[TensorInfo]) -> TensorVie
 
 
 def read_config(file: Checkpoint) -> ModelConfig | None:
-    """Return the config of a spikemesh model, or None if `file` has no usable one. Refuse a model of 2.0."""
+    """Return the config of a spikemesh model, or None if `file` has no usable one. Refuse another version's."""
     try:
         return parse_model_metadata(file.metadata) if MODEL_KEY in file.metadata else None
-    except OldArchitecture as error:
+    except UnsupportedFormat as error:
         raise InvalidData(f"{file.path} does not contain a usable model: {error.problem}", hint=error.hint) from error
     except InvalidData:  # A dense file is still an ordinary checkpoint. `_convert` rejects a compact one.
         return None

@@ -20,7 +20,7 @@ import msgspec
 import tomli_w
 from msgspec import Meta, field
 
-from spikemesh.errors import DataError, StoreError, TransportError, advise_upgrade
+from spikemesh.errors import DataError, StoreError, TransportError, check_format
 from spikemesh.run.config.link import FAST_LINK, HOME_LINK, Link, check_monthly_gb, parse_link
 from spikemesh.run.config.parsing import (
     check_bind,
@@ -319,8 +319,9 @@ def read_node_config(folder: Path, is_needed: Callable[[str], bool] = lambda nam
     try:
         options = tomllib.loads(_ENTRY.sub(blank_unless_needed, data.decode(errors="replace")))
         version = options.pop("version", VERSION)
-        if version != VERSION:
-            raise StoreError(f"{path} has version = {version!r}, but only {VERSION} is known.", hint=advise_upgrade())
+        if not isinstance(version, int):
+            raise ValueError(f"expected version = {VERSION}, got {version!r:.80}")
+        check_format(path, version, VERSION, StoreError)
         return NodeConfig().with_options(options)
     except (ValueError, RecursionError, TransportError) as error:  # The last is for a bucket of an unknown kind.
         problem = "it is nested too deeply" if isinstance(error, RecursionError) else error

@@ -5,6 +5,7 @@ Everything else is public, and comes back from the other nodes. The file never c
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from spikemesh.errors import InvalidData, StoreError, UnsupportedFormat
+from spikemesh.errors import InvalidData, StoreError, UnsupportedFormat, check_format
 from spikemesh.run.config.node_config import NodeConfig, get_changed_options
 from spikemesh.run.folder import DATASET, VALIDATION
 from spikemesh.run.keys import get_admin_key_path
@@ -25,7 +26,10 @@ from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.files import open_reader
 
-MAGIC = b"spikemesh backup 1\n"
+FORMAT = 1
+MAGIC = b"spikemesh backup %d\n" % FORMAT
+_ANY_MAGIC = re.compile(rb"spikemesh backup ([0-9]{1,9})\n")
+_MAX_MAGIC_BYTES = 32
 SUFFIX = ".backup"
 
 MAX_FILE_BYTES = 256 << 20
@@ -82,16 +86,19 @@ def read_backup_file(path: Path) -> Backup:
     """Read and check a backup.
 
     Raises:
-        StoreError: If the file cannot be read, is no backup, or is damaged.
+        StoreError: If the file cannot be read, is no backup, has another format, or is damaged.
     """
     with os_errors("reading", path), open_reader(path) as file:
-        data = file.read(len(MAGIC))
-        if data != MAGIC:
+        data = file.read(_MAX_MAGIC_BYTES)
+        magic = _ANY_MAGIC.match(data)
+        if magic is None:
             hint = f"Pass the file that `spikemesh init` has told you to keep. Its name ends in {SUFFIX}."
             raise StoreError(f"{path} is not the backup of a run.", hint=hint)
         data += file.read(MAX_FILE_BYTES)
     try:
-        return _decode(bytes(strip_checksum(data)))
+        content = bytes(strip_checksum(data))  # This comes first, so that a flipped bit is not taken for a format.
+        check_format(path, int(magic[1]), FORMAT, StoreError)
+        return _decode(content)
     except UnsupportedFormat as error:
         raise StoreError(f"{path}: {error.problem}", hint=error.hint) from error
     except (InvalidData, ValueError) as error:

@@ -1,6 +1,6 @@
 """Write and read the file of a restore point, which is an uncompressed zip archive with these members:
 
-    summary.json    the run's id, the digest and the number of updates
+    summary.json    the format's number, the run's id, the digest and the number of updates
     chunks/<n>      the compressed chunks of the accumulator, with the tail included
     buffers         the run's buffers, with the tail included; it is missing if they have their initial values
     roster          the admin's decisions

@@ -18,7 +18,7 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 
-from spikemesh.errors import StoreCorrupt, StoreError, TicketError
+from spikemesh.errors import StoreError, TicketError
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.statistics import NodeStatistics
@@ -132,7 +132,7 @@ class RestoreKeeper:
             return False
         try:
             return newest.read_summary().digest != replica.digest.hex()
-        except StoreCorrupt:
+        except StoreError:
             return True
 
     def _save(self, replica: Replica, *, is_pinned: bool) -> None:

@@ -23,11 +23,12 @@ from pathlib import Path
 
 import msgspec
 
-from spikemesh.errors import StoreCorrupt, TicketError
+from spikemesh.errors import StoreCorrupt, StoreError, TicketError, check_format
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.files import open_reader, rename, sync_path
 
 FOLDER_NAME = "restore-points"
+FORMAT = 1
 SUMMARY = "summary.json"
 MAX_SUMMARY_BYTES = 1024
 
@@ -49,9 +50,16 @@ _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 _NAME = re.compile(r"([0-9]+)-([0-9]{8}T[0-9]{6}Z)(-pinned)?\.zip")
 
 
+class _Header(msgspec.Struct, frozen=True):
+    """The part of the summary that all formats share. The first format need not state its number."""
+
+    format: int = 1
+
+
 class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """What a restore point says about its model. The run's id and the digest are in hex."""
 
+    format: int = FORMAT
     run_id: str
     digest: str
     num_updates: int
@@ -81,7 +89,7 @@ class RestorePoint:
         return self.folder / FOLDER_NAME / f"{self.number:04d}-{time}{suffix}.zip"
 
     def read_summary(self) -> Summary:
-        """Return the model's digest and its number of updates. Raise `StoreCorrupt` if the file is damaged."""
+        """Return the model's digest and its number of updates. Raise `StoreError` if the file is unusable."""
         with open_point(self.path) as archive:
             return read_summary(archive)
 
@@ -202,10 +210,17 @@ def find_expired(points: Sequence[RestorePoint], periods_s: Sequence[int]) -> li
 
 @contextlib.contextmanager
 def open_point(path: Path) -> Iterator[zipfile.ZipFile]:
-    """Open a restore point's file. Whatever shows it to be damaged inside the block becomes `StoreCorrupt`."""
+    """Open a restore point's file.
+
+    Raises:
+        StoreError: If it has another format.
+        StoreCorrupt: If anything inside the block shows it to be damaged.
+    """
     with os_errors("reading", path), open_reader(path) as file:
         try:
             with zipfile.ZipFile(file) as archive:
+                header = msgspec.json.decode(read_member(archive, SUMMARY, MAX_SUMMARY_BYTES), type=_Header)
+                check_format(f"the restore point {path}", header.format, FORMAT, StoreError)
                 yield archive
         except (zipfile.BadZipFile, EOFError, KeyError, ValueError, RuntimeError, OSError, OverflowError) as error:
             raise make_damage_error(path, error) from error

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from blake3 import blake3
 
-from spikemesh.errors import InvalidData, UnsupportedFormat, advise_upgrade
+from spikemesh.errors import InvalidData, UnsupportedFormat, advise_upgrade, check_format
 from spikemesh.swarm.codec.buffers import MAX_BUFFER_DIMENSIONS, MAX_BUFFERS, MAX_TOTAL_BUFFER_BYTES
 from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_strictly_ascending, parse, parse_canonical
 from spikemesh.swarm.codec.delta import MAX_COORDINATES, max_delta_bytes
@@ -208,9 +208,7 @@ def decode_genesis(data: bytes) -> Genesis:
     if len(data) > MAX_GENESIS_BYTES:
         raise InvalidData(f"a genesis may have at most {MAX_GENESIS_BYTES} bytes, got {len(data)}")
     header = parse(_HEADER_DECODER, data, "genesis")
-    for problem in _find_compatibility_problems(header.format):
-        hint = "Install the version that created the run." if header.format < FORMAT else advise_upgrade()
-        raise UnsupportedFormat(problem, hint=hint)
+    check_format("this run", header.format, FORMAT)
     genesis = parse_canonical(_GENESIS_DECODER, data, "genesis")
     for problem in _find_genesis_problems(genesis):
         raise InvalidData(problem)
@@ -230,12 +228,6 @@ def decode_downloaded_genesis(data: bytes, run_id: bytes) -> Genesis:
         return decode_genesis(data)
     except InvalidData as error:
         raise UnsupportedFormat(error.problem, hint=error.hint or advise_upgrade()) from error
-
-
-def _find_compatibility_problems(format_version: int) -> Iterator[str]:
-    """Check the format version. This runs first, so that a newer genesis is not reported as corrupt."""
-    if format_version != FORMAT:
-        yield f"this run uses format {format_version}, but this version of spikemesh supports only format {FORMAT}"
 
 
 def compute_run_id(genesis: Genesis) -> bytes:
@@ -307,7 +299,7 @@ def _find_aggregate_problems(body: Update) -> Iterator[str]:
 
 
 def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
-    yield from _find_compatibility_problems(genesis.format)
+    yield from check_range("format", genesis.format, FORMAT, FORMAT)
     yield from check_range("length of the run's name", len(genesis.name), 1, MAX_NAME_CHARS)
     yield from _check_length("admin", genesis.admin, ID_BYTES)
     yield from _check_length("founder", genesis.founder, ID_BYTES)

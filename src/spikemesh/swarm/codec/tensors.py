@@ -152,6 +152,11 @@ def read_metadata(data: bytes | memoryview) -> dict[str, str]:
     return _parse_header(data, ALL_DTYPES).metadata
 
 
+def read_file_metadata(read: ReadRange, num_bytes: int) -> dict[str, str]:
+    """Like `read_metadata`, for a file of `num_bytes` that stays on disk."""
+    return _read_header(read, num_bytes, ALL_DTYPES).metadata
+
+
 def _parse_header(data: bytes | memoryview, dtypes: Iterable[str]) -> Header:
     view = memoryview(data)
     return _read_header(lambda offset, length: view[offset : offset + length], len(view), dtypes)

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
-from spikemesh.errors import StoreError, advise_upgrade
+from spikemesh.errors import StoreError, check_format
 from spikemesh.swarm.store.blobs import HASH_BYTES
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import make_damage_error, os_errors
@@ -21,8 +21,6 @@ FILE_NAME = "state"
 
 FORMAT = 8
 """The file's first byte. Any other version is refused."""
-
-OLDER_FORMAT_HINT = "Install the version that wrote this folder, or join the run in a new folder."
 
 
 class State(msgspec.Struct, frozen=True):
@@ -50,7 +48,6 @@ def read_state(folder: Path) -> State:
         try:
             data = read_file(path)
         except FileNotFoundError as error:
-            _refuse_older_folder(folder)
             raise make_damage_error(folder, path) from error
         except OSError as error:
             if is_bad_sector(error):
@@ -59,14 +56,5 @@ def read_state(folder: Path) -> State:
     content = data[:-HASH_BYTES]
     if blake3(content).digest() != data[-HASH_BYTES:]:
         raise make_damage_error(folder, path)
-    version = content[0]
-    if version != FORMAT:
-        problem = f"{path} has format {version}, but this spikemesh reads format {FORMAT}."
-        raise StoreError(problem, hint=advise_upgrade() if version > FORMAT else OLDER_FORMAT_HINT)
+    check_format(path, content[0], FORMAT, StoreError)
     return msgspec.msgpack.decode(content[1:], type=State)
-
-
-def _refuse_older_folder(folder: Path) -> None:
-    """Raise `StoreError` for a folder from before the state file, which would otherwise look damaged."""
-    if (folder / "node.sqlite").exists():
-        raise StoreError(f"{folder} was written by spikemesh 3.0 or earlier.", hint=OLDER_FORMAT_HINT)

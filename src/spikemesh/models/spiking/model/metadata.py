@@ -16,10 +16,6 @@ MAX_CONFIG_BYTES = 1 << 19
 """Most of a config is its tokenizer."""
 
 
-class OldArchitecture(InvalidData):
-    """A model file has the blocks of spikemesh 2.0. Unlike for other unknown configs, upgrading would not help."""
-
-
 def build_model_metadata(config: ModelConfig) -> dict[str, str]:
     """Return the safetensors metadata that describes `config`. Equal configs give identical strings."""
     return {MODEL_KEY: json.dumps(config.to_dict(), sort_keys=True, separators=(",", ":"))}
@@ -42,9 +38,4 @@ def parse_model_metadata(metadata: Mapping[str, str]) -> ModelConfig:
         raise InvalidData(f"expected JSON under {MODEL_KEY!r} in the file's metadata: {error!s:.100}") from error
     if not isinstance(values, dict):
         raise InvalidData(f"expected a JSON object under {MODEL_KEY!r}, got {type(values).__name__}")
-    if "fast_weight_heads" in values:  # Every config of 2.0 has this key.
-        raise OldArchitecture(
-            "it has the architecture of spikemesh 2.0, which this version can neither run nor convert.",
-            hint="Use spikemesh 2.0 for this file, or train a new model.",
-        )
     return ModelConfig.from_run(values)
