@@ -80,10 +80,14 @@ def iter_grown_tensors(weights: ModelWeights, config: ModelConfig) -> Iterator[t
         view = DenseView(old.layout, source, weights.get_floats(source))
         values = view.get_rows(0, view.shape[0])
         matrix = config.layout.matrices.get(name)
-        axes = zip(_list_parts(old, source), _list_parts(config, name), strict=True)
-        for axis, (old_sizes, new_sizes) in enumerate(axes):
+        old_sizes = _list_parts(old, source)
+        new_sizes = _list_parts(config, name)
+        # The inputs come first, so that the copies of an output get the same shares. With shares of their own, they
+        # would round differently, and each block would amplify that difference.
+        for axis in reversed(range(values.ndim)):
             parts = []
-            for part, size in zip(np.split(values, np.cumsum(old_sizes)[:-1], axis), new_sizes, strict=True):
+            old_parts = np.split(values, np.cumsum(old_sizes[axis])[:-1], axis)
+            for part, size in zip(old_parts, new_sizes[axis], strict=True):
                 num_copies = size // part.shape[axis]
                 if matrix is not None and axis == INPUT_AXIS:
                     parts.append(_share(part, num_copies, rng, is_muted=is_new_block and matrix.role is Role.OUT))
