@@ -91,7 +91,7 @@ class SignDelta:
     def from_values(cls, values: Floats, selection: Selection) -> SignDelta:
         """Round the finite `values` [A], which are a whole vector or one of its tiles."""
         padding = -len(values) % GROUP_SIZE
-        rows = np.pad(values, (0, padding)).reshape(-1, GROUP_SIZE)
+        rows = (np.pad(values, (0, padding)) if padding else values).reshape(-1, GROUP_SIZE)
         sizes = np.full(len(rows), GROUP_SIZE, np.float32)
         sizes[-1] -= padding
         sent = slice(selection.offset, None, selection.stride)

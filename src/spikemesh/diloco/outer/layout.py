@@ -39,18 +39,19 @@ class ParameterVector:
         self.shape = (self._starts[-1],)
 
     def __getitem__(self, span: slice, /) -> Floats:
-        parts = [tensor.flatten()[part].to("cpu", torch.float32) for tensor, part in self._iter_parts(span)]
-        return torch.cat(parts).numpy()
+        start, stop, _ = span.indices(self.shape[0])
+        values = torch.empty(stop - start, dtype=torch.float32, device="cpu")
+        for tensor, part, place in self._iter_parts(span):
+            values[place].copy_(tensor.flatten()[part])
+        return values.numpy()
 
     def __setitem__(self, span: slice, values: Floats, /) -> None:
-        start = 0
-        for tensor, part in self._iter_parts(span):
-            stop = start + part.stop - part.start
+        source = torch.from_numpy(np.require(values, requirements=["C", "W"]))  # torch warns about a read-only array.
+        for tensor, part, place in self._iter_parts(span):
             flat = tensor.flatten()
-            flat[part] = torch.tensor(values[start:stop], device="cpu").to(flat)
+            flat[part].copy_(source[place])
             if not tensor.is_contiguous():  # `flatten` has made a copy
                 tensor.copy_(flat.view(tensor.shape))
-            start = stop
 
     def copy_(self, vector: Vector) -> None:
         """Set all parameters to `vector` [A], which is read one tile at a time."""
@@ -59,10 +60,12 @@ class ParameterVector:
         for span in iter_tiles(self.shape[0]):
             self[span] = vector[span]
 
-    def _iter_parts(self, span: slice) -> Iterator[tuple[Tensor, slice]]:
-        """Yield each tensor that `span` overlaps, and the overlap as a slice of the flattened tensor."""
+    def _iter_parts(self, span: slice) -> Iterator[tuple[Tensor, slice, slice]]:
+        """Yield each tensor that `span` overlaps, and the overlap as slices of the flattened tensor and of `span`."""
         start, stop, _ = span.indices(self.shape[0])
         for index in range(bisect_right(self._starts, start) - 1, bisect_left(self._starts, stop)):
             tensor = self._tensors[index].detach()
             offset = self._starts[index]
-            yield tensor, slice(max(start - offset, 0), min(stop - offset, tensor.numel()))
+            first = max(start, offset)
+            last = min(stop, offset + tensor.numel())
+            yield tensor, slice(first - offset, last - offset), slice(first - start, last - start)

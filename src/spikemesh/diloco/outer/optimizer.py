@@ -260,7 +260,7 @@ class OuterOptimizer:
         """
         sum_of_squares = 0.0
         for span, local_update in self._iter_local_update():
-            sum_of_squares += sum_squares(divide_by_lr(local_update, span, self.lr_multipliers))
+            sum_of_squares += sum_squares(divide_by_lr(local_update, span, self.lr_multipliers, in_place=True))
         change = math.sqrt(sum_of_squares / self.num_coordinates)
         self._check_scale(change - self._kept_change, max_change)
         self._kept_change = change  # That is an upper bound, because `extract` only makes the local update smaller.
@@ -276,15 +276,22 @@ class OuterOptimizer:
         Raises:
             UpdateWithheld: If the changes are not finite. Call `reset` afterward.
         """
+        is_whole = coordinates == slice(0, self.num_coordinates)
         sum_of_squares = 0.0
         for span in iter_tiles_of(coordinates):
-            relative = divide_by_lr(self.live[span] - self.merged[span], span, self.lr_multipliers)
-            self._check_scale(sum_squares(relative), max_change=math.inf)
-            sent = take(relative)
-            sum_of_squares += sum_squares(relative)
-            self.live[span] = self.merged[span] + multiply_by_lr(relative, span, self.lr_multipliers)
+            # A guest's GPU waits for this loop, so one array goes through all steps.
+            merged = self.merged[span]
+            values = self.live[span] - merged
+            divide_by_lr(values, span, self.lr_multipliers, in_place=True)
+            self._check_scale(sum_squares(values), max_change=math.inf)
+            sent = take(values)
+            if is_whole:
+                sum_of_squares += sum_squares(values)
+            multiply_by_lr(values, span, self.lr_multipliers, in_place=True)
+            values += merged
+            self.live[span] = values
             yield sent
-        if coordinates == slice(0, self.num_coordinates):  # Otherwise the bound from `end_round` remains.
+        if is_whole:  # Otherwise the bound from `end_round` remains.
             self._kept_change = math.sqrt(sum_of_squares / self.num_coordinates)
 
     def _iter_local_update(self) -> Iterator[tuple[slice, Floats]]:

@@ -20,6 +20,7 @@ from spikemesh.public.fragments import Fragment
 from spikemesh.public.signs import Selection, SignDelta, encode_signs, select_groups
 from spikemesh.swarm.codec import Tensors
 from spikemesh.swarm.crdt import WEIGHT_ONE
+from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from spikemesh.utils.files.scratch import Blob
 
 if TYPE_CHECKING:
@@ -100,9 +101,14 @@ def extract_signs(outer: OuterOptimizer, span: slice, selection: Selection, mome
     """Move the signs of the changes [P] at the coordinates `span` out of the live weights, and encode them."""
 
     def take_signs(changes: Floats) -> SignDelta:
-        sent = SignDelta.from_values(changes, selection)
-        keep_remainder_(changes, slice(None), sent[:], momentum)
-        return sent
+        groups = []
+        # Unlike a tile, a chunk stays in the CPU's cache during all these passes.
+        for start in range(0, len(changes), CHUNK_COORDINATES):
+            chunk = changes[start : start + CHUNK_COORDINATES]
+            sent = SignDelta.from_values(chunk, selection)
+            keep_remainder_(chunk, slice(None), sent[:], momentum)
+            groups.append(sent.groups)
+        return SignDelta(len(changes), selection, np.concatenate(groups))
 
     return encode_signs(outer.extract(take_signs, span), span.stop - span.start, outer.scratch_folder)
 

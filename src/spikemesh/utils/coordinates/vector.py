@@ -38,10 +38,10 @@ class LrMultiplier(NamedTuple):
 
 
 def divide_by_lr(
-    changes: npt.NDArray[np.float32], span: slice, multipliers: Sequence[LrMultiplier]
+    changes: npt.NDArray[np.float32], span: slice, multipliers: Sequence[LrMultiplier], *, in_place: bool = False
 ) -> npt.NDArray[np.float32]:
-    """Return a copy of the `changes` at the coordinates `span`, divided by their learning-rate multipliers."""
-    result = changes.copy()
+    """Return the `changes` at the coordinates `span`, divided by their learning-rate multipliers."""
+    result = changes if in_place else changes.copy()
     for part, factor in _iter_factors(span, multipliers):
         if factor:  # A factor of 0 means a frozen tensor, which has no changes to rescale.
             result[part] /= factor
@@ -49,10 +49,10 @@ def divide_by_lr(
 
 
 def multiply_by_lr(
-    values: npt.NDArray[np.float32], span: slice, multipliers: Sequence[LrMultiplier]
+    values: npt.NDArray[np.float32], span: slice, multipliers: Sequence[LrMultiplier], *, in_place: bool = False
 ) -> npt.NDArray[np.float32]:
-    """Return a copy of the `values` at the coordinates `span`, times their learning-rate multipliers."""
-    result = values.copy()
+    """Return the `values` at the coordinates `span`, times their learning-rate multipliers."""
+    result = values if in_place else values.copy()
     for part, factor in _iter_factors(span, multipliers):
         result[part] *= factor
     return result
