@@ -15,7 +15,7 @@ from testbed.hang import HANG_S
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("name", ["worker_cases.py", "sharing_cases.py"])
+@pytest.mark.parametrize("name", ["worker_cases.py", "sharing_cases.py", "organizer_cases.py"])
 def test_cases_on_the_stand_in(name: str, tmp_path: Path) -> None:
     environment = os.environ | Card.create(tmp_path / "card", RTX_3060_TI).environment
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", Path(__file__).with_name(name)]

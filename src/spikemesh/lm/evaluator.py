@@ -107,8 +107,7 @@ def make_evaluator(genesis: Genesis, config: NodeConfig, settings: Settings = UN
         # A poisoned model can overflow. The loss is then infinite or NaN.
         if not is_finite(theta):
             return math.nan
-        score = score_documents(load_on_cpu(preset.family, theta), sample, seq_len=preset.train.seq_len)
-        return score.total_nats / max(1, score.num_bytes)
+        return score_documents(load_on_cpu(preset.family, theta), sample, seq_len=preset.train.seq_len).nats_per_byte
 
     return evaluate
 

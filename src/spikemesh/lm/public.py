@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING
@@ -36,6 +37,7 @@ from spikemesh.lm.plan.audits import estimate_audit_bytes
 from spikemesh.lm.presets import Preset, apply_settings, read_preset
 from spikemesh.lm.reference import check_reference
 from spikemesh.lm.train.config import GPU_DEVICES, DevicePlan
+from spikemesh.lm.validation import make_scorer
 from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.public.aggregator.disk import check_disk
 from spikemesh.public.extension import PublicExtension
@@ -43,8 +45,11 @@ from spikemesh.public.guest.rounds import GuestRounds
 from spikemesh.public.screening.audit import WindowAudit
 from spikemesh.public.screening.model import Claim, ScreeningModel
 from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 from spikemesh.swarm.node import Node
+from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.progress import Progress
 from spikemesh.utils.system.supervisor import GPU_LOST
 
 if TYPE_CHECKING:
@@ -78,6 +83,8 @@ def make_extension(node: Node, config: NodeConfig, *, is_serving: bool) -> Publi
         warning = check_disk(ledger.store.folder, ledger.genesis, config=config)
         if warning is not None:
             node.events.emit(warning)
+    if node.scorer is not None and ledger.store.folder is not None:
+        node.scorer.score = make_scorer(ledger.genesis, RunFolder(ledger.store.folder), model.score_on_gpu)
     relays = resolve_relays(config.relay, config.bind)
     return PublicExtension(node, model, config.choose_link(has_relays=bool(relays.urls)))
 
@@ -111,7 +118,16 @@ def build_screening_model(
         is_eager: Whether to choose the device now, and not on first use. Guests on the same card then leave room.
     """
     options = options or NodeConfig(device="cpu", train=False)
-    get_screener = cache(partial(_make_screener, preset, draw_sequences, options, num_fragments, emit))
+    make_once = cache(partial(_make_screener, preset, draw_sequences, options, num_fragments, emit))
+    making = threading.Lock()  # Screening and scoring have a thread each.
+
+    def get_screener() -> Screener | FallbackScreener:
+        with making:
+            return make_once()
+
+    def score_on_gpu(theta: Vector, documents: Sequence[bytes], progress: Progress) -> float | None:
+        return get_screener().score_on_gpu(theta, documents, preset.train.seq_len, progress)
+
     if is_eager:
         get_screener()
 
@@ -136,6 +152,8 @@ def build_screening_model(
         estimate_change=preset.train.estimate_change,
         round_tokens=preset.train.round_tokens,
         lr_multipliers=list_lr_multipliers(preset.family, preset.train),
+        calculate=lambda function: get_screener().calculate(function),
+        score_on_gpu=score_on_gpu,
         audit=audit,
     )
 
@@ -226,6 +244,7 @@ def _make_screener(
     import torch
 
     from spikemesh.lm.train.device import find_working_plan, plan_screening, select_device
+    from spikemesh.lm.train.gpu import room
     from spikemesh.lm.train.gpu.fallback import FallbackScreener
     from spikemesh.lm.train.memory import estimate_screening_bytes, make_smallest_plan
     from spikemesh.lm.train.screening import Screener
@@ -256,7 +275,8 @@ def _make_screener(
     if GPU_LOST.is_set():
         return make_on_cpu()
     try:
-        plan = find_plan()
+        with room.PRODUCTS_LOCK:  # The admin may name this node while it trains.
+            plan = find_plan()
     except GpuLost as error:
         emit(Notice.warning(Code.SCREENING_MOVED, f"screening on the CPU for now: {error.problem}", device="cpu"))
         return make_on_cpu()

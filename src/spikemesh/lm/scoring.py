@@ -23,6 +23,10 @@ class Score:
     num_words: int = 0
     num_documents: int = 0
 
+    @property
+    def nats_per_byte(self) -> float:
+        return self.total_nats / max(1, self.num_bytes)
+
 
 def add_up_losses(
     score_text: Callable[[Iterator[Tokens]], float],

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from functools import cache
 
 from spikemesh.errors import DataError
@@ -31,8 +32,16 @@ def load_validation_set(genesis: Genesis, folder: RunFolder) -> list[bytes]:
     return documents
 
 
-def make_scorer(genesis: Genesis, folder: RunFolder) -> Score:
-    """Return the function with which the sealer in `folder` scores the merged weights of a run."""
+def make_scorer(
+    genesis: Genesis,
+    folder: RunFolder,
+    score_on_gpu: Callable[[Vector, Sequence[bytes], Progress], float | None] = lambda *_: None,
+) -> Score:
+    """Return the function with which the sealer in `folder` scores the merged weights of a run.
+
+    Args:
+        score_on_gpu: See `ScreeningModel`. Whenever it returns None, the CPU scores a new copy of the model.
+    """
 
     @cache
     def read_checked_preset() -> Preset:
@@ -43,11 +52,12 @@ def make_scorer(genesis: Genesis, folder: RunFolder) -> Score:
     def score(weights: Vector, progress: Progress) -> float:
         documents = load_validation_set(genesis, folder)
         preset = read_checked_preset()
+        progress.begin("scoring", sum(map(len, documents)))
+        if (loss := score_on_gpu(weights, documents, progress)) is not None:
+            return loss
         from spikemesh.lm.train.evaluation import load_on_cpu, score_documents
 
         model = load_on_cpu(preset.family, weights)
-        progress.begin("scoring", sum(map(len, documents)))
-        total = score_documents(model, documents, seq_len=preset.train.seq_len, progress=progress)
-        return total.total_nats / max(1, total.num_bytes)
+        return score_documents(model, documents, seq_len=preset.train.seq_len, progress=progress).nats_per_byte
 
     return score

@@ -23,6 +23,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import InvalidData
+from spikemesh.utils.coordinates.arrays import Array, Arrays, ComputedVector
 from spikemesh.utils.files.scratch import Blob, Scratch
 
 Floats = npt.NDArray[np.float32]
@@ -74,7 +75,7 @@ def select_groups(num_coordinates: int, max_bytes: float, round_number: int) -> 
 
 
 @dataclass(frozen=True, eq=False)
-class SignDelta:
+class SignDelta(ComputedVector):
     """A sign delta, as a `Vector` [A] whose slices are decoded when they are read. Unsent coordinates are 0.
 
     Attributes:
@@ -84,8 +85,6 @@ class SignDelta:
     num_coordinates: int
     selection: Selection
     groups: Bytes
-
-    dtype = np.dtype(np.float32)
 
     @classmethod
     def from_values(cls, values: Floats, selection: Selection) -> SignDelta:
@@ -108,20 +107,18 @@ class SignDelta:
     def shape(self) -> tuple[int]:
         return (self.num_coordinates,)
 
-    def __getitem__(self, span: slice, /) -> Floats:
-        start, stop, _ = span.indices(self.num_coordinates)
-        if start >= stop:
-            return np.empty(0, np.float32)
+    def compute(self, span: slice, arrays: Arrays) -> Array:
         stride, offset = self.selection
-        first = start - start % (stride * GROUP_SIZE)  # From here on, the selection repeats.
-        groups = self.groups[self.selection.count_groups(first) : self.selection.count_groups(stop)]
-        values = _SIGNS.take(groups[:, 1:], axis=0).reshape(-1, GROUP_SIZE)
-        values *= SCALES[groups[:, :1]]
+        first = span.start - span.start % (stride * GROUP_SIZE)  # From here on, the selection repeats.
+        groups = self.groups[self.selection.count_groups(first) : self.selection.count_groups(span.stop)]
+        values = arrays.look_up(_SIGNS, groups[:, 1:]).reshape(len(groups), GROUP_SIZE)
+        values *= arrays.upload(SCALES[groups[:, :1]])
         if stride > 1:
             sent = values
-            values = np.zeros((math.ceil((stop - first) / GROUP_SIZE), GROUP_SIZE), np.float32)
+            num_groups = math.ceil((span.stop - first) / GROUP_SIZE)
+            values = arrays.xp.zeros((num_groups, GROUP_SIZE), dtype=sent.dtype, device=sent.device)
             values[offset::stride] = sent
-        return values.reshape(-1)[start - first : stop - first]
+        return values.reshape(-1)[span.start - first : span.stop - first]
 
 
 def encode_signs(tiles: Iterable[SignDelta], num_coordinates: int, folder: Path | None = None) -> Blob:

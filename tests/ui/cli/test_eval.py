@@ -96,6 +96,14 @@ def test_output_and_skipped_files(run: Run, model: Path, tmp_path: Path) -> None
     assert 0 < abs(exact["bits_per_byte"] - rounded.bits_per_byte) < 0.5
 
 
+def test_device_must_exist_and_suit_the_model(run: Run, model: Path, tmp_path: Path) -> None:
+    (tmp_path / "text").write_bytes(TEXT[:100])
+    code, _, err = run("eval", model, "--data", tmp_path, "--device", "gpu")
+    assert code == 2 and "cuda" in err
+    with pytest.raises(ValueError, match="only on the CPU"):
+        spikemesh.evaluate(model, tmp_path, quantize="int8", device="cuda")
+
+
 @pytest.mark.long
 def test_memory_does_not_grow_with_the_data(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("TEXT_SEGMENT_BYTES", "MAX_LINE_REST_BYTES", "READ_BYTES"):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -21,12 +21,16 @@ from spikemesh.lm.family import Family, build_module
 from spikemesh.lm.tokenizer import Tokens
 from spikemesh.lm.train.config import DevicePlan
 from spikemesh.lm.train.failures import explain_out_of_memory
+from spikemesh.lm.train.gpu.scoring import make_scoring_plan, score_documents
 from spikemesh.lm.train.step import Batch, DeviceModel
 from spikemesh.utils.coordinates import ChangeFinder, Vector
+from spikemesh.utils.coordinates.arrays import NUMPY, Arrays
+from spikemesh.utils.progress import Progress
 from spikemesh.utils.system.memory import release_freed_memory
 
 Floats = npt.NDArray[np.float32]
 Losses = npt.NDArray[np.float64]
+Result = TypeVar("Result")
 
 
 class Screener:
@@ -92,6 +96,17 @@ class Screener:
             nats, terms = self._load(theta).compute_objective(sample)
             losses.append((nats + terms[:, None]).sum(axis=1, dtype=np.float64) / bytes_per_sequence)
         return losses
+
+    def score(self, theta: Vector, documents: Sequence[bytes], seq_len: int, progress: Progress) -> float:
+        """Return the loss of `theta` [A] on the `documents` in nats per byte, as `spikemesh eval` computes it."""
+        model = DeviceModel(self._family, self._load(theta).module, make_scoring_plan(self._plan.device))
+        return score_documents(model, documents, seq_len=seq_len, progress=progress).nats_per_byte
+
+    def score_on_gpu(self, theta: Vector, documents: Sequence[bytes], seq_len: int, progress: Progress) -> None:
+        """Only a `FallbackScreener` lends its model to another thread."""
+
+    def calculate(self, function: Callable[[Arrays], Result]) -> Result:
+        return function(NUMPY)
 
     def score_windows(
         self, theta: Vector, direction: Mapping[int, Floats], pairs: Sequence[tuple[Window, Window]]

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -23,6 +24,7 @@ from spikemesh.public.screening.outer_step import Aggregate
 from spikemesh.public.screening.scores import measure
 from spikemesh.public.screening.vectors import Masked, Moved, Part, TimesLr, WeightedSum
 from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.coordinates.arrays import to_numpy
 
 MAX_STANDARD_ERRORS = 3.0
 MAX_RISE = 0.002
@@ -172,7 +174,8 @@ class LossTest:
             return None
         deltas = [share.delta for share in shares.values()]
         # Values that an aggregate omits must not make up for the harm of those that it has.
-        measurements = measure(deltas, Masked(Part(gradient, self.span), change), [slice(0, change.shape[0])])
+        masked = to_numpy(Masked(Part(gradient, self.span), change))
+        measurements = self.model.calculate(partial(measure, deltas, masked, [slice(0, len(masked))]))
         slopes = {key: -shares[key].factor * each.descents[0] for key, each in zip(shares, measurements, strict=True)}
         return slopes if math.isfinite(sum(slopes.values())) else None
 

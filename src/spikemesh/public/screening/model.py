@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -16,8 +16,21 @@ import numpy.typing as npt
 from spikemesh.public.fragments import Fragment
 from spikemesh.swarm.crdt import Settings
 from spikemesh.utils.coordinates import LrMultiplier, Vector
+from spikemesh.utils.coordinates.arrays import NUMPY, Arrays
+from spikemesh.utils.progress import Progress
 
 Losses = npt.NDArray[np.float64]
+Result = TypeVar("Result")
+
+
+class Calculate(Protocol):
+    """Calls a function with the fastest `Arrays`. If a GPU fails, it calls it again, so it must change nothing."""
+
+    def __call__(self, function: Callable[[Arrays], Result], /) -> Result: ...
+
+
+def calculate_with_numpy(function: Callable[[Arrays], Result], /) -> Result:
+    return function(NUMPY)
 
 
 class Claim(NamedTuple):
@@ -65,6 +78,9 @@ class ScreeningModel:
             a member's round makes at that point of the schedule, divided by the `lr_multipliers`.
         round_tokens: The number of tokens in such a round.
         lr_multipliers: The relative learning rates. A guest's update holds its changes divided by them.
+        calculate: Runs the arithmetic on guests' updates, which must not read a gradient of `compute_gradient`.
+        score_on_gpu: Takes weights [A] and documents, and returns their loss in nats per byte, or None if there is no
+            GPU to compute it on now. Another thread may call it meanwhile.
         audit: None if the run cannot be audited. It then takes only invited guests, and believes their claims.
         estimate_audit_bytes: Returns what one audit downloads of the current dataset. It never fails.
         steer: Has the other functions follow the run's current learning rate and dataset. It never fails.
@@ -75,6 +91,8 @@ class ScreeningModel:
     estimate_change: Callable[[float], float]
     round_tokens: int
     lr_multipliers: Sequence[LrMultiplier] = ()
+    calculate: Calculate = calculate_with_numpy
+    score_on_gpu: Callable[[Vector, Sequence[bytes], Progress], float | None] = lambda *_: None
     audit: AuditModel | None = None
     estimate_audit_bytes: Callable[[], float] = lambda: 0.0
     steer: Callable[[Settings], None] = lambda _: None

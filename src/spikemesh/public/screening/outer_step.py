@@ -19,15 +19,18 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
 from spikemesh.public.fragments import Fragment
+from spikemesh.public.screening.model import Calculate, calculate_with_numpy
 from spikemesh.public.screening.vectors import Floats, TimesLr
 from spikemesh.swarm.codec import DENSE, QuantizedDelta, TiledTopK, compress, encode_tiles
 from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, iter_tiles, iter_tiles_of, multiply_by_lr
+from spikemesh.utils.coordinates.arrays import NUMPY, Arrays, to_numpy
 from spikemesh.utils.files.scratch import Blob
 
 WORKERS_EXPONENT = 0.45
@@ -65,19 +68,24 @@ def compute_outer_lr(num_workers: float, delay: float = 0.0) -> float:
     return min(math.pow(num_workers, WORKERS_EXPONENT), stable_lr)
 
 
-def orthogonalize(matrix: Floats) -> Floats:
+def orthogonalize(matrix: Floats, arrays: Arrays = NUMPY) -> Floats:
     """Return `matrix` [R, C] with equal singular values, and with the same Frobenius norm."""
-    if matrix.shape[0] > matrix.shape[1]:
-        return orthogonalize(matrix.T).T
-    norm = np.linalg.norm(matrix)
+    if min(matrix.shape) < arrays.min_matrix_side:
+        arrays = NUMPY
+    xp = arrays.xp
+    values = arrays.upload(matrix)
+    norm = xp.linalg.norm(values)
     if not norm:
         return matrix
     # The Gram matrix is as small as the shorter side, so this costs far less than a singular value decomposition.
-    unit = matrix / norm
-    energies, directions = np.linalg.eigh(unit @ unit.T)
-    gains = 1 / np.sqrt(np.abs(energies) + DAMPING / len(energies))
-    result: Floats = ((directions * gains) @ directions.T) @ unit
-    return result * (norm / np.linalg.norm(result))
+    unit = values / norm
+    is_wide = matrix.shape[0] <= matrix.shape[1]
+    energies, directions = xp.linalg.eigh(unit @ unit.T if is_wide else unit.T @ unit)
+    gains = 1 / xp.sqrt(xp.abs(energies) + DAMPING / len(energies))
+    whitening = (directions * gains) @ directions.T
+    result = whitening @ unit if is_wide else unit @ whitening
+    result *= norm / xp.linalg.norm(result)
+    return arrays.download(result)
 
 
 class Aggregate(NamedTuple):
@@ -108,6 +116,7 @@ class OuterStep:
         num_coordinates: The size of the whole model.
         lr_multipliers: Those of the fragment, counted from its start.
         scratch_folder: Where the temporary file of a large delta goes.
+        calculate: Adds up the updates and orthogonalizes them.
     """
 
     fragment: Fragment
@@ -115,6 +124,7 @@ class OuterStep:
     lr_multipliers: Sequence[LrMultiplier]
     fixed_point_exponent: int
     scratch_folder: Path | None
+    calculate: Calculate = calculate_with_numpy
 
     def compute_aggregate(
         self,
@@ -136,24 +146,26 @@ class OuterStep:
             fraction: The fraction of the fragment's coordinates that the aggregate changes.
             delay: See `compute_outer_lr`.
         """
-        step = np.empty(self.fragment.num_coordinates, np.float32)
-        for span in iter_tiles(len(step)):  # Whole tiles are the cheapest to add up.
-            step[span] = np.float32(length / num_workers) * total[span]
-
-        matrix_lr = compute_outer_lr(num_workers, delay)
-        plain_lr = min(compute_outer_lr(num_workers), MAX_PLAIN_OUTER_LR)  # Lowering it for late aggregates did harm.
-        for span, matrix_shape in self._iter_parts():
-            if matrix_shape is None:
-                step[span] *= np.float32(plain_lr)
-            else:
-                step[span] = np.float32(matrix_lr) * orthogonalize(step[span].reshape(matrix_shape)).ravel()
-
+        step = self.calculate(partial(self._compute_step, total, length, num_workers, delay))
         remainder = np.zeros_like(step) if previous is None else np.float32(length) * previous
         remainder += step
         change = np.zeros_like(step)
         tiles = self._extract_tiles(remainder, change, fraction)
         delta = encode_tiles(tiles, self.num_coordinates, self.scratch_folder)
         return Aggregate(delta, change, TimesLr(step, self.lr_multipliers), remainder, length)
+
+    def _compute_step(self, total: Vector, length: float, num_workers: float, delay: float, arrays: Arrays) -> Floats:
+        """Return the mean [P] with each matrix orthogonalized, times `length` and the outer learning rates."""
+        step = to_numpy(total, arrays)  # Whole tiles are the cheapest to add up.
+        step *= np.float32(length / num_workers)
+        matrix_lr = compute_outer_lr(num_workers, delay)
+        plain_lr = min(compute_outer_lr(num_workers), MAX_PLAIN_OUTER_LR)  # Lowering it for late aggregates did harm.
+        for span, matrix_shape in self._iter_parts():
+            if matrix_shape is None:
+                step[span] *= np.float32(plain_lr)
+            else:
+                np.multiply(orthogonalize(step[span].reshape(matrix_shape), arrays).ravel(), matrix_lr, out=step[span])
+        return step
 
     def _iter_parts(self) -> Iterator[tuple[slice, tuple[int, ...] | None]]:
         """Yield the coordinates of each matrix with its shape, and those of each other tile with None."""

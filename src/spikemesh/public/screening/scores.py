@@ -14,7 +14,8 @@ import numpy.typing as npt
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.public.screening.vectors import Floats
-from spikemesh.utils.coordinates import LrMultiplier, Vector, iter_tiles, iter_tiles_of, multiply_by_lr
+from spikemesh.utils.coordinates import LrMultiplier, Vector, iter_tiles, multiply_by_lr
+from spikemesh.utils.coordinates.arrays import NUMPY, Arrays
 
 STEEP_RATIO = 10.0
 """The values of a gradient are capped at this multiple of their mean magnitude.
@@ -89,16 +90,20 @@ def add_gradient_(average: Floats, gradient: Vector, lr_multipliers: Sequence[Lr
         average[span] += np.clip(slopes / np.float32(magnitude or 1.0), -STEEP_RATIO, STEEP_RATIO)
 
 
-def measure(deltas: Sequence[Vector], gradient: Vector, tensor_spans: Sequence[slice]) -> list[Measurement]:
+def measure(
+    deltas: Sequence[Vector], gradient: Vector, tensor_spans: Sequence[slice], arrays: Arrays = NUMPY
+) -> list[Measurement]:
     """Compare each guest's delta [A] with a `gradient` [A] that has been multiplied by the learning rates."""
-    measurements = [Measurement(*np.zeros((3, len(tensor_spans)))) for _ in deltas]
+    if not deltas:
+        return []
+    totals = np.zeros((len(deltas), 3, len(tensor_spans)))
     for index, tensor_span in enumerate(tensor_spans):
-        for span in iter_tiles_of(tensor_span):
-            slopes = gradient[span]
-            for delta, measurement in zip(deltas, measurements, strict=True):
-                values = delta[span]
+        for span in arrays.iter_tiles(tensor_span):
+            slopes = arrays.read(gradient, span)
+            sums = []
+            for delta in deltas:
+                values = arrays.read(delta, span)
                 products = slopes * values
-                measurement.squares[index] += values @ values
-                measurement.descents[index] -= slopes @ values
-                measurement.variances[index] += products @ products
-    return measurements
+                sums += [values @ values, -(slopes @ values), products @ products]
+            totals[:, :, index] += arrays.download(arrays.xp.stack(sums)).reshape(-1, 3)
+    return [Measurement(*rows) for rows in totals]

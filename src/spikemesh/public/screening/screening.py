@@ -106,6 +106,7 @@ class Screening:
                 lr_multipliers=fragment.localize(model.lr_multipliers),
                 fixed_point_exponent=fixed_point_exponent,
                 scratch_folder=scratch_folder,
+                calculate=model.calculate,
             )
             self._fragments.append(_FragmentState(outer))
         self._auditor = None if model.audit is None else Auditor(model.audit, fragments, rng)
@@ -215,7 +216,9 @@ class Screening:
         """Score the updates, and reject those whose keys then have a far lower reputation than their peers."""
         standings = cohort.standings
         deltas = [submitted.delta for submitted in cohort.updates.values()]
-        measurements = measure(deltas, self._gradient[fragment.span], fragment.tensor_spans)
+        measurements = self._model.calculate(
+            partial(measure, deltas, self._gradient[fragment.span], fragment.tensor_spans)
+        )
         for key, measurement in zip(cohort.updates, measurements, strict=True):
             cohort.measurements[key] = measurement
             rms = math.sqrt(measurement.squares.sum() / fragment.num_coordinates)

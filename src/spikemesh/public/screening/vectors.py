@@ -11,8 +11,10 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, count_chunks, multiply_by_lr
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, Vector, count_chunks
+from spikemesh.utils.coordinates.arrays import Array, Arrays, ComputedVector
 from spikemesh.utils.coordinates.changes import ChunkVersion, get_chunk_versions
+from spikemesh.utils.coordinates.vector import iter_factors
 
 Floats = npt.NDArray[np.float32]
 
@@ -64,31 +66,26 @@ class Moved:
 
 
 @dataclass(frozen=True)
-class WeightedSum:
-    """The `Vector` [A] that is the sum of the `vectors` [A], each times its factor. Slices are computed when read."""
+class WeightedSum(ComputedVector):
+    """The `Vector` [A] that is the sum of the `vectors` [A], each times its factor."""
 
     vectors: Sequence[Vector]
     factors: Sequence[float]
-
-    dtype = np.dtype(np.float32)
 
     @property
     def shape(self) -> tuple[int, ...]:
         return self.vectors[0].shape
 
-    def __getitem__(self, span: slice, /) -> Floats:
-        start, stop, _ = span.indices(self.shape[0])
-        total = np.zeros(stop - start, np.float32)
+    def compute(self, span: slice, arrays: Arrays) -> Array:
+        total: Array = 0.0
         for vector, factor in zip(self.vectors, self.factors, strict=True):
-            total += np.float32(factor) * vector[span]
+            total += float(factor) * arrays.read(vector, span)
         return total
 
 
 @dataclass(frozen=True)
-class _Elementwise:
+class _Elementwise(ComputedVector):
     vector: Vector
-
-    dtype = np.dtype(np.float32)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -101,9 +98,8 @@ class Clipped(_Elementwise):
 
     limit: float
 
-    def __getitem__(self, span: slice, /) -> Floats:
-        values: Floats = np.clip(self.vector[span], -self.limit, self.limit)
-        return values
+    def compute(self, span: slice, arrays: Arrays) -> Array:
+        return arrays.xp.clip(arrays.read(self.vector, span), -float(self.limit), float(self.limit))
 
 
 @dataclass(frozen=True)
@@ -112,9 +108,14 @@ class TimesLr(_Elementwise):
 
     lr_multipliers: Sequence[LrMultiplier]
 
-    def __getitem__(self, span: slice, /) -> Floats:
-        start, stop, _ = span.indices(self.shape[0])
-        return multiply_by_lr(self.vector[span], slice(start, stop), self.lr_multipliers)
+    def compute(self, span: slice, arrays: Arrays) -> Array:
+        values = arrays.read(self.vector, span)
+        factors = list(iter_factors(span, self.lr_multipliers))
+        if factors:
+            values = arrays.xp.asarray(values, copy=True, device=values.device)
+        for part, factor in factors:
+            values[part] *= float(factor)
+        return values
 
 
 @dataclass(frozen=True)
@@ -123,5 +124,5 @@ class Masked(_Elementwise):
 
     mask: Vector
 
-    def __getitem__(self, span: slice, /) -> Floats:
-        return np.where(self.mask[span] != 0, self.vector[span], np.float32(0))
+    def compute(self, span: slice, arrays: Arrays) -> Array:
+        return arrays.xp.where(arrays.read(self.mask, span) != 0, arrays.read(self.vector, span), 0.0)

@@ -163,7 +163,7 @@ def _check_dataset(location: str) -> None:
         _check_absolute(location)
 
 
-def _check_device(name: str) -> None:
+def check_device_name(name: str) -> None:
     if not re.fullmatch(r"auto|cpu|mps|xpu|cuda(:[0-9]{1,2})?", name):
         raise ValueError(
             "expected auto, cpu, cuda, xpu, mps, or one card such as cuda:1. To use several cards, join once for "
@@ -187,7 +187,7 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "eval-data": _check_dataset,
     "hub-token-for": _check_repo_id,
     "seed": check_seed,
-    "device": _check_device,
+    "device": check_device_name,
     "hours": parse_hours,
     "for": parse_duration,
     "bind": check_bind,

@@ -62,13 +62,17 @@ class _StopCheck:
 
 
 class Scorer:
-    """Scores the merged model whenever a point is due. It does nothing while the node is not a sealer."""
+    """Scores the merged model whenever a point is due. It does nothing while the node is not a sealer.
+
+    Attributes:
+        score: An `Extension` that has a faster function may replace this before the node runs.
+    """
 
     def __init__(self, context: NodeContext, sealer: Sealer, score: Score) -> None:
         self._context = context
         self._ledger = context.ledger
         self._sealer = sealer
-        self._score = score
+        self.score = score
         self._scored_tokens = 0
         self._scored_at_s = context.clock.monotonic_s()  # When this node first saw the point with those tokens.
         self._last_cpu_s = 0.0
@@ -137,7 +141,7 @@ class Scorer:
         # The elapsed time would also count the waits of a busy machine, and leave a short run with hardly any points.
         start_s = self._context.clock.thread_time_s()
         try:
-            return self._score(weights, progress)
+            return self.score(weights, progress)
         finally:
             self._last_cpu_s = self._context.clock.thread_time_s() - start_s
 

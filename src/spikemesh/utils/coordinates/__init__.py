@@ -2,7 +2,7 @@
 
 `table` maps the model's tensors to coordinates, the indices of the vector. `chunks` splits the vector into fixed-size
 blocks, and `merkle` combines the hashes of those blocks into one hash. `vector` reads the vector in slices, and
-`changes` finds the slices that have changed.
+`changes` finds the slices that have changed. `arrays` computes slices on a GPU.
 
 This package imports nothing else from spikemesh.
 """

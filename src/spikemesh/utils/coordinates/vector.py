@@ -42,7 +42,7 @@ def divide_by_lr(
 ) -> npt.NDArray[np.float32]:
     """Return the `changes` at the coordinates `span`, divided by their learning-rate multipliers."""
     result = changes if in_place else changes.copy()
-    for part, factor in _iter_factors(span, multipliers):
+    for part, factor in iter_factors(span, multipliers):
         if factor:  # A factor of 0 means a frozen tensor, which has no changes to rescale.
             result[part] /= factor
     return result
@@ -53,12 +53,12 @@ def multiply_by_lr(
 ) -> npt.NDArray[np.float32]:
     """Return the `values` at the coordinates `span`, times their learning-rate multipliers."""
     result = values if in_place else values.copy()
-    for part, factor in _iter_factors(span, multipliers):
+    for part, factor in iter_factors(span, multipliers):
         result[part] *= factor
     return result
 
 
-def _iter_factors(span: slice, multipliers: Sequence[LrMultiplier]) -> Iterator[tuple[slice, np.float32]]:
+def iter_factors(span: slice, multipliers: Sequence[LrMultiplier]) -> Iterator[tuple[slice, np.float32]]:
     """Yield the factor of each multiplier that overlaps `span`, and the overlap as a slice of that span's values."""
     for multiplier in multipliers:
         start = max(multiplier.span.start, span.start)

@@ -10,7 +10,8 @@ from typing import Annotated
 import msgspec
 import typer
 
-from spikemesh.ui.cli.options import COLUMN_HELP, DATA_FORMATS_HELP, JSON_OPTION, MODEL_ARGUMENT
+from spikemesh.ui.cli.arguments import usage_errors
+from spikemesh.ui.cli.options import COLUMN_HELP, DATA_FORMATS_HELP, JSON_OPTION, MODEL_ARGUMENT, complete_device
 from spikemesh.ui.cli.render.text import escape_name, print_json
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import ID_DIGITS, format_count
@@ -26,6 +27,9 @@ def eval(
         typer.Option(metavar="DATASET", help=f"Text to score. {DATA_FORMATS_HELP} Default: the run's validation set."),
     ] = None,
     column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
+    device: Annotated[
+        str, typer.Option(help="auto, cpu, cuda, cuda:N, xpu or mps.", autocompletion=complete_device)
+    ] = "auto",
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
     """Measure a model's loss on a dataset.
@@ -41,10 +45,12 @@ def eval(
       spikemesh eval my-run --data test.txt
       spikemesh eval model.safetensors --data test.parquet --column content --json
     """
-    from spikemesh.models.evaluation import evaluate
+    from spikemesh.models.evaluation import check_device, evaluate
 
+    with usage_errors("--device"):
+        check_device(device)
     with show_progress() as progress:
-        result = evaluate(source, data, column=column, progress=progress)
+        result = evaluate(source, data, column=column, device=device, progress=progress)
     if as_json:
         skipped = {escape_name(name): escape_name(reason) for name, reason in result.skipped.items()}
         print_json(msgspec.structs.replace(result, skipped=skipped))
