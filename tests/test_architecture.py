@@ -193,7 +193,9 @@ LAYERS: Mapping[str, Layer] = {
         "tokenizers transformers jinja2",
     ),
     "models.spiking.layers": _layer(
-        "neurons and layers do not depend on any model", "kernels lm.tokenizer", "numpy torch triton"
+        "neurons and layers do not depend on any model",
+        "kernels lm.tokenizer utils.system.activity",
+        "numpy torch triton blake3",
     ),
     "models.spiking.pretrained": _layer("the shipped model is only a file", ""),
     "models.spiking.model": _layer(

@@ -26,6 +26,12 @@ class Books:
         lines = _read_known_file(self.folder, names, self.SHA256_PREFIXES[split], "our selection of books")
         return [json.loads(line)["text"].encode() for line in lines.splitlines()]
 
+    def read_adventures(self) -> list[bytes]:
+        """Return further chapters to train on, in harder prose, for runs that need more than 13 M tokens."""
+        names = "train-2.jsonl", "train-2.jsonl.gz"
+        lines = _read_known_file(self.folder, names, "fffeef13c35fb1a6", "our selection of books")
+        return [json.loads(line)["text"].encode() for line in lines.splitlines()]
+
 
 @dataclass(frozen=True)
 class Stories:

@@ -35,8 +35,9 @@ from spikemesh.lm.reference import (
 )
 from spikemesh.lm.registry import BUILT_IN, DEFAULT_FAMILY, explain_errors
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
+from spikemesh.lm.train.losses import compute_losses
 from spikemesh.lm.train.modules import reset_rows, seeded
-from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep, compute_losses
+from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep
 
 NUM_TRIAL_STEPS = 4
 

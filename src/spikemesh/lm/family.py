@@ -9,7 +9,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self
 
@@ -36,11 +36,12 @@ from spikemesh.utils.units import format_model_size
 
 if TYPE_CHECKING:
     import numpy.typing as npt
-    from torch import nn
+    from torch import Tensor, nn
     from torch.optim import Optimizer
 
     from spikemesh.lm.data import TokenizedText
     from spikemesh.lm.tokenizer.foreign import ModelTokenizer
+    from spikemesh.lm.train.losses import Objective
     from spikemesh.lm.train.modules import Forward
     from spikemesh.notices import Notice
 
@@ -255,7 +256,7 @@ class Family(ABC):
         return self
 
     def prepare(self, module: nn.Module, plan: DevicePlan) -> Forward:
-        """Return the function that runs `module` as the plan says. This is called again after the weights change."""
+        """Return the function that runs `module` as the plan says."""
         from spikemesh.lm.train.checkpointing import with_checkpointing
         from spikemesh.lm.train.modules import make_forward
 
@@ -288,6 +289,9 @@ class Family(ABC):
 class FamilyHooks:
     """The parts of a family that only the built-in spiking model replaces. The defaults suit any other module."""
 
+    can_replay: ClassVar[bool] = False
+    """Whether a pass always launches the same kernels, and changes nothing in Python. It may then be a CUDA graph."""
+
     def __init__(self, family: Family) -> None:
         self.family = family
 
@@ -295,6 +299,17 @@ class FamilyHooks:
     def num_weights(self) -> int:
         """The number of parameters, plus the zeros that sparse matrices do not store."""
         return self.family.num_parameters
+
+    def prepare_objective(self, module: nn.Module, plan: DevicePlan, *, is_compiled: bool = False) -> Objective:
+        """Like `Family.prepare`, but return a function that computes the losses."""
+        from spikemesh.lm.train.losses import compute_losses
+
+        forward = self.family.prepare(module, plan)
+        return partial(compute_losses, forward, in_chunks=plan.checkpointing, is_compiled=is_compiled)
+
+    def measure_pass(self, module: nn.Module) -> AbstractContextManager[dict[str, Tensor]]:
+        """Like `Family.measure`, but around a forward pass. Its metrics stay on the device, so a graph updates them."""
+        return nullcontext({})
 
     def check_metrics(self, metrics: Mapping[str, float]) -> Iterator[Notice]:
         """Yield warnings about the metrics of a step."""

@@ -419,9 +419,5 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
         ranks=training.ranks,
         scratch_folder=session.folder.path,
         sharing=SharingOptions(may_replan=not config.micro_batch, emit=events.emit),
-        on_shrink=lambda plan: events.emit(
-            Notice.warning(
-                Code.RAN_OUT_OF_MEMORY, f"ran out of memory; repeating the step with: {plan}", plan=str(plan)
-            )
-        ),
+        emit=events.emit,
     )

@@ -103,7 +103,7 @@ def test_recurrent_module_may_return_one_unnamed_term() -> None:
     family.is_recurrent = True
     model = DeviceModel(family, Recurrent(257, 257), DevicePlan(micro_batch=2))
     result, _ = model.backward(Batch(torch.zeros(5, 4, dtype=torch.int64), resets=torch.ones(5, dtype=torch.bool)))
-    assert result.terms == {"extra": pytest.approx(3)} and len(result.state[0]) == 5
+    assert result.metrics == {"extra_loss": pytest.approx(3)} and len(result.state[0]) == 5
 
 
 @pytest.mark.parametrize("weight", [1e-4, 1e-2, 100.0])

@@ -6,7 +6,7 @@ from torch import Tensor
 
 from spikemesh.lm.train import DeviceModel, DevicePlan
 from spikemesh.lm.train.evaluation import EVAL_BATCH_SIZE
-from spikemesh.lm.train.step import cross_entropy
+from spikemesh.lm.train.losses import cross_entropy
 from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.model import SpikingLM
 

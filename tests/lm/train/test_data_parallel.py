@@ -123,7 +123,7 @@ if rank == 0:
     alone = make_model(8.0)
     expected, _ = alone.backward(batch)
     torch.testing.assert_close([result.loss, *step.model.gradients], [expected.loss, *alone.gradients])
-    torch.testing.assert_close(result.terms, expected.terms, rtol=0.2, atol=0.1)
+    torch.testing.assert_close(result.metrics, expected.metrics, rtol=0.2, atol=0.1)
     print("equal", flush=True)
 else:
     ranks.receive(_Step)

@@ -18,6 +18,7 @@ from spikemesh.lm.train import Batch, DevicePlan, TrainConfig, Trainer
 from spikemesh.lm.train.failures import MAX_NON_FINITE_STEPS
 from spikemesh.models.spiking.layers import compiled
 from spikemesh.models.spiking.model import ModelConfig, SpikingLM, initialize
+from spikemesh.notices import Code
 from tests.lm.train.reference import on_device
 from tests.lm.train.test_trainer import get_live_weights
 from tests.models.spiking.model.conftest import FULL_CONFIG
@@ -95,8 +96,8 @@ def test_running_out_of_memory_halves_the_micro_batch_and_loses_no_work(
 ) -> None:
     """The failure hits a step that continues from carried neuron state."""
     train_config = train_config.replace(tbptt_sequences=8)
-    plans = []
-    failing = make_trainer(train_config=train_config, on_shrink=plans.append)
+    notices = []
+    failing = make_trainer(train_config=train_config, emit=notices.append)
     expected = make_trainer(train_config=train_config)
     for trainer in (failing, expected):
         trainer.train(INTERLEAVE_STEPS, 0.5)
@@ -104,7 +105,7 @@ def test_running_out_of_memory_halves_the_micro_batch_and_loses_no_work(
     expected.step.model.plan = DevicePlan(micro_batch=1)
     for trainer in (failing, expected):
         trainer.train(2, 0.6)
-    assert [plan.micro_batch for plan in plans] == [2, 1]
+    assert [notice.code for notice in notices] == [Code.RAN_OUT_OF_MEMORY] * 2 and failing.plan.micro_batch == 1
     assert np.array_equal(get_live_weights(failing), get_live_weights(expected))
 
 

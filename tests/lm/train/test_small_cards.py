@@ -78,7 +78,7 @@ TRAIN = TrainConfig(batch_size=4, seq_len=64, learning_rate=0.002, embedding_lr_
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("step", "pass_memory"):
+    for module in ("losses", "pass_memory"):
         monkeypatch.setattr(f"spikemesh.lm.train.{module}.LOSS_CHUNK_LOGITS", 7 * FAMILY.vocab_size)
 
 

@@ -10,9 +10,9 @@ import torch
 import transformers
 
 from spikemesh.lm.train.checkpointing import with_checkpointing
+from spikemesh.lm.train.losses import compute_losses
 from spikemesh.lm.train.modules import seeded
 from spikemesh.lm.train.roles import trace_uses
-from spikemesh.lm.train.step import compute_losses
 from spikemesh.models.transformers.architecture import build_module, find_roles, make_forward
 
 pytestmark = pytest.mark.long

@@ -40,7 +40,7 @@ def with_checkpointing(forward: Forward, module: nn.Module) -> Forward:
     blocks = find_blocks(module)
 
     def run(tokens: torch.Tensor, state: RecurrentState | None) -> Output:
-        with _wrap_blocks(blocks, _run_block):
+        with wrap_blocks(blocks, _run_block):
             return forward(tokens, state)
 
     return run
@@ -59,7 +59,7 @@ def count_activations(module: nn.Module, forward: Forward, seq_len: int) -> Acti
         block_sizes.append(saved.total - before)
         return result
 
-    with _wrap_blocks(find_blocks(module), measure):
+    with wrap_blocks(find_blocks(module), measure):
         saved.run(forward, seq_len)
     if not block_sizes:
         return Activations(saved.total, None)
@@ -69,7 +69,7 @@ def count_activations(module: nn.Module, forward: Forward, seq_len: int) -> Acti
 
 
 @contextmanager
-def _wrap_blocks(blocks: Sequence[nn.Module], wrapper: Callable[..., Any]) -> Iterator[None]:
+def wrap_blocks(blocks: Sequence[nn.Module], wrapper: Callable[..., Any]) -> Iterator[None]:
     """Within this context, each block computes `wrapper(block, its forward method, *args, **kwargs)`.
 
     Unlike torch's wrapper modules, this leaves the names of the parameters alone, and can be undone.

@@ -44,6 +44,12 @@ They store activations as [neurons, tokens, sequences], and read eight tokens of
 """
 
 
+def count_stacked(shape: tuple[int, ...], *, on_cpu: bool) -> int:
+    """Return how many tensors of one shape Muon takes in a call. A GPU needs few launches, and a CPU its cache."""
+    max_elements = 1 << 18 if on_cpu else 3 << 23
+    return max(1, max_elements // math.prod(shape))
+
+
 class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     """Batch shape, optimizer options and learning-rate schedule."""
 
@@ -208,6 +214,8 @@ class DevicePlan:
         checkpointing: Whether the backward pass recomputes each block's activations, and the loss in chunks.
         adafactor: Whether Adafactor, which keeps almost no state, takes the place of AdamW. `shrink` leaves this alone.
         fused: Whether the model runs with its family's own kernels (see `FamilyHooks.can_fuse`).
+        replayed: Whether a micro-batch runs as a CUDA graph. A `DeviceModel` turns this off if its trial fails.
+        compiled: The same for `torch.compile`.
         allows_mirror: Whether a worker on a GPU may publish in the background, which needs a `Mirror` in main memory.
     """
 
@@ -217,6 +225,8 @@ class DevicePlan:
     checkpointing: bool = False
     adafactor: bool = False
     fused: bool = False
+    replayed: bool = False
+    compiled: bool = False
     allows_mirror: bool = True
 
     def shrink(self, *, loops_over_time: bool = True) -> DevicePlan | None:
@@ -236,7 +246,7 @@ class DevicePlan:
             return replace(self, checkpointing=True)
         if self.micro_batch > 1:  # Half as many sequences may fit without checkpointing.
             return replace(self, micro_batch=self.micro_batch // 2, checkpointing=False)
-        return None
+        return replace(self, replayed=False) if self.replayed else None
 
     def __str__(self) -> str:
         parts = [self.device, self.precision, f"micro-batch {self.micro_batch}"]
@@ -246,4 +256,8 @@ class DevicePlan:
             parts.append("Adafactor")
         if self.fused:
             parts.append("fused kernels")
+        if self.replayed:
+            parts.append("CUDA graph")
+        if self.compiled:
+            parts.append("torch.compile")
         return ", ".join(parts)

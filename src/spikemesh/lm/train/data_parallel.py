@@ -30,7 +30,8 @@ from spikemesh.lm.registry import explain_other_code, find_family, remember_fami
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
 from spikemesh.lm.train.device import plan_training
 from spikemesh.lm.train.failures import explain_out_of_memory
-from spikemesh.lm.train.step import Batch, BatchResult, DeviceModel, TrainingStep
+from spikemesh.lm.train.shortcuts import BatchResult
+from spikemesh.lm.train.step import Batch, DeviceModel, TrainingStep
 
 
 class _Setup(msgspec.Struct, tag=True):
@@ -186,7 +187,7 @@ class DataParallelStep(TrainingStep):
     def backward(self, batch: Batch) -> tuple[BatchResult, Tensor]:
         """Compute the gradient of rank 0's whole batch. Only the result on rank 0 is meaningful.
 
-        The gradient has every rank's loss terms. Their reported values are those of rank 0's rows.
+        The gradient has every rank's loss terms. The reported metrics are those of rank 0's rows.
         """
         if self._ranks.rank == 0:
             self._ranks.send(_Step())

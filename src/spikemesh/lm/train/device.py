@@ -111,6 +111,8 @@ def plan_training(
             micro_batch=min(micro_batch or train_config.batch_size, train_config.batch_size),
             adafactor=adafactor,
             fused=allow_fused and family.hooks.can_fuse(device, name),
+            replayed=device == "cuda" and family.hooks.can_replay,
+            compiled=is_gpu and not family.hooks.can_replay,
             allows_mirror=allows_mirror,
         )
         node_bytes = sealer_bytes

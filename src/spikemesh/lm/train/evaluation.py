@@ -16,7 +16,8 @@ from spikemesh.lm.scoring import Score, add_up_losses
 from spikemesh.lm.tokenizer.protocol import LazyBytes, Tokens, begin_sequence
 from spikemesh.lm.train.config import DevicePlan
 from spikemesh.lm.train.failures import explain_out_of_memory
-from spikemesh.lm.train.step import DeviceModel, compute_losses
+from spikemesh.lm.train.losses import compute_losses
+from spikemesh.lm.train.step import DeviceModel
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.capacity import require_memory
 from spikemesh.utils.progress import SILENT, Progress

@@ -17,6 +17,10 @@ MAX_NON_FINITE_STEPS = 20
 MEMORY_HINT = "Close other programs, or choose another device (--device)."
 
 
+class ShortcutFailed(RuntimeError):
+    """A faster way to run a micro-batch does not suit this model or this machine. The message completes "because"."""
+
+
 class LossScale:
     """Dynamic loss scaling for fp16 (Micikevicius et al. 2018). `torch.amp.GradScaler` skips a batch that overflows."""
 
@@ -65,3 +69,11 @@ def is_out_of_memory(error: Exception) -> bool:
     """Recognize a failed allocation. Only CUDA's allocator has its own exception type."""
     phrases = "out of memory", "can't allocate memory", "CUBLAS_STATUS_ALLOC_FAILED"
     return isinstance(error, torch.OutOfMemoryError | MemoryError) or any(phrase in str(error) for phrase in phrases)
+
+
+def describe_error(error: Exception) -> str:
+    """Return one line that completes "because"."""
+    if isinstance(error, ShortcutFailed):
+        return str(error)
+    first_line = str(error).strip().partition("\n")[0]
+    return f"its trial raised {type(error).__name__}: {first_line:.200}"

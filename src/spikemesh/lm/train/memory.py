@@ -7,12 +7,13 @@ estimates what a node needs apart from training. A family's own optimizers are a
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
 from spikemesh.lm.family import Family, has_own_optimizers
-from spikemesh.lm.train.config import DevicePlan, TrainConfig
+from spikemesh.lm.train.config import DevicePlan, TrainConfig, count_stacked
 from spikemesh.lm.train.pass_memory import LOSS_BYTES_PER_LOGIT
 from spikemesh.run.costs.capacity import WEIGHT_BYTES, estimate_host_bytes
 from spikemesh.utils.system.memory import keep_freed_memory
@@ -27,6 +28,9 @@ ADAMW_BYTES_PER_PARAMETER = 8
 """AdamW's two moments of one weight, in float32."""
 MUON_BYTES_PER_PARAMETER = 2
 """Muon's momentum of one weight, in float16."""
+
+GRAPH_GAP_SHARE = 0.3
+"""A CUDA graph reserves this much more than its activations take, because it cannot merge freed blocks."""
 
 CARD_SIZES_GB = (2, 4, 6, 8, 12, 16, 24, 32, 48, 80)
 """The usual sizes of graphics cards."""
@@ -65,7 +69,7 @@ def tune_allocator(num_parameters: int) -> None:
 
 def make_smallest_plan(family: Family, plan: DevicePlan = GPU_PLAN) -> DevicePlan:
     """Return the plan on the same device that needs the least memory."""
-    return replace(plan, micro_batch=1, checkpointing=True, adafactor=not has_own_optimizers(family))
+    return replace(plan, micro_batch=1, checkpointing=True, replayed=False, adafactor=not has_own_optimizers(family))
 
 
 def iter_candidates(family: Family, largest: DevicePlan) -> Iterator[DevicePlan]:
@@ -104,8 +108,10 @@ def estimate_cpu_worker_bytes(family: Family, train_config: TrainConfig) -> int:
 
 
 def estimate_training_bytes(family: Family, train_config: TrainConfig, plan: DevicePlan) -> int:
-    """Estimate the memory that a step takes from its device. On a CPU, that includes the allocator's gaps."""
+    """Estimate the memory that a step takes from its device. On a CPU and in a graph, that includes the gaps."""
     device_bytes = estimate_device_bytes(family, train_config, plan)
+    if plan.replayed:
+        return device_bytes + round(GRAPH_GAP_SHARE * family.estimate_pass_bytes(train_config, plan))
     if plan.device != "cpu":
         return device_bytes
     return round((1 + choose_allocator_policy(family.num_parameters).gap_share) * device_bytes)
@@ -116,9 +122,10 @@ def estimate_device_bytes(family: Family, train_config: TrainConfig, plan: Devic
     num_bytes = DEVICE_BYTES_PER_PARAMETER * family.num_parameters
     num_bytes += estimate_moment_bytes(family, train_config, adafactor=plan.adafactor)
     num_bytes += family.hooks.estimate_carried_bytes(train_config)
-    # The optimizer steps after the backward pass has freed its memory. Adafactor needs less than that pass.
     pass_bytes = family.estimate_pass_bytes(train_config, plan)
-    return num_bytes + max(pass_bytes, estimate_muon_temporary_bytes(family, train_config))
+    muon_bytes = estimate_muon_temporary_bytes(family, train_config, plan)  # Adafactor needs less than any pass.
+    # An eager pass frees its memory before the optimizer steps, but a graph does not.
+    return num_bytes + (pass_bytes + muon_bytes if plan.replayed else max(pass_bytes, muon_bytes))
 
 
 def estimate_screening_bytes(family: Family, train_config: TrainConfig, plan: DevicePlan) -> int:
@@ -156,13 +163,14 @@ def _count_adafactor_bytes(shape: tuple[int, ...]) -> int:
     return 4 * math.prod(shape[:-2]) * sum(shape[-2:])  # a value for each row and each column
 
 
-def estimate_muon_temporary_bytes(family: Family, train_config: TrainConfig) -> int:
-    """Return a bound on the temporary memory of the optimizer's step. Muon works on one tensor at a time."""
+def estimate_muon_temporary_bytes(family: Family, train_config: TrainConfig, plan: DevicePlan) -> int:
+    """Return a bound on the temporary memory of the optimizer's step. Muon works on one stack at a time."""
     sizes = []
-    for shape in _list_muon_shapes(family, train_config):
+    for shape, count in Counter(_list_muon_shapes(family, train_config)).items():
+        num_matrices = min(count, count_stacked(shape, on_cpu=plan.device == "cpu")) * math.prod(shape[:-2])
         short_side, long_side = sorted(shape[-2:])
-        # Two float32 copies of each matrix, and five of its Gram matrix.
-        sizes.append(math.prod(shape[:-2]) * short_side * (8 * long_side + 20 * short_side))
+        # Three float32 copies of each matrix, and five of its Gram matrix.
+        sizes.append(num_matrices * short_side * (12 * long_side + 20 * short_side))
     return max(sizes, default=0)
 
 

@@ -9,10 +9,14 @@ Shape letters: G is the number of matrices, S is their shorter side, and L is th
 from __future__ import annotations
 
 import math
-from typing import Any
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any, cast
 
 import torch
 from torch import Tensor
+
+from spikemesh.lm.train.config import count_stacked
 
 NUM_ITERATIONS = 5
 COEFFICIENTS = 3.4445, -4.775, 2.0315
@@ -23,7 +27,7 @@ MIN_GRAM_ASPECT_RATIO = 1.5
 
 
 class Muon(torch.optim.Optimizer):
-    """Muon for the matrices in the last two axes of each parameter. `step` overwrites the gradients.
+    """Muon for the matrices in the last two axes of each parameter. Parameters of one shape share their calls.
 
     `torch.optim.Muon` takes no block-sparse matrices, computes in bfloat16, which a T4 lacks, and keeps its momentum in
     float32, with which `sparse-10b` would not fit.
@@ -40,28 +44,46 @@ class Muon(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self) -> None:  # type: ignore[override]
         for group in self.param_groups:
-            for values in group["params"]:  # One tensor at a time, which bounds the temporary memory.
-                if values.grad is None:
-                    continue
-                nesterov_momentum = _advance_momentum(self.state[values], values.grad, group["momentum"])
+            for stack in _iter_stacks(group["params"]):
+                momenta = _advance_momenta([self.state[values] for values in stack], stack, group["momentum"])
+                directions = orthogonalize(momenta, half=group["half"])
                 if group["weight_decay"]:
-                    values.mul_(1 - group["lr"] * group["weight_decay"])
+                    torch._foreach_mul_(stack, 1 - group["lr"] * group["weight_decay"])
                 # The entries of an orthogonal matrix have a root mean square of 1 / sqrt(its longer side).
-                step_size = group["lr"] * group["step_rms"] * math.sqrt(max(values.shape[-2:]))
-                values.sub_(orthogonalize(nesterov_momentum, half=group["half"]), alpha=step_size)
+                step_size = group["lr"] * group["step_rms"] * math.sqrt(max(momenta.shape[-2:]))
+                torch._foreach_add_(stack, directions.unbind(), alpha=-step_size)
+                del momenta, directions  # The next stack needs their memory.
 
 
-def _advance_momentum(state: dict[str, Tensor], gradient: Tensor, beta: float) -> Tensor:
-    """Average `gradient` into the momentum. Return the Nesterov momentum, which overwrites `gradient`."""
-    if not state:  # Gradients are often too small for float16, so each matrix is stored divided by its Frobenius norm.
-        state["directions"] = gradient.new_zeros(gradient.shape, dtype=torch.float16)
-        state["norms"] = gradient.new_zeros((*gradient.shape[:-2], 1, 1))
-    momentum = state["directions"] * state["norms"]  # in float32
-    momentum.lerp_(gradient, 1 - beta)
-    gradient.lerp_(momentum, beta)
-    state["norms"].copy_(normalize_(momentum))
-    state["directions"].copy_(momentum)
-    return gradient
+def _iter_stacks(parameters: list[Tensor]) -> Iterator[list[Tensor]]:
+    """Yield the parameters that have gradients, in lists of one shape."""
+    by_shape = defaultdict[tuple[int, ...], list[Tensor]](list)
+    for values in parameters:
+        if values.grad is not None:
+            by_shape[values.shape].append(values)
+    for shape, equals in by_shape.items():
+        size = count_stacked(shape, on_cpu=equals[0].is_cpu)
+        yield from (equals[start : start + size] for start in range(0, len(equals), size))
+
+
+def _advance_momenta(states: list[dict[str, Tensor]], parameters: list[Tensor], beta: float) -> Tensor:
+    """Average the gradients into the momenta. Return the stacked Nesterov momenta, divided by 1 - beta."""
+    gradients = torch.stack([cast("Tensor", values.grad) for values in parameters])
+    for state, gradient in zip(states, gradients, strict=True):
+        if not state:  # Gradients are often too small for float16, so each matrix is divided by its Frobenius norm.
+            state["directions"] = torch.zeros_like(gradient, dtype=torch.float16)
+            state["norms"] = gradient.new_zeros((*gradient.shape[:-2], 1, 1))
+    saved_directions = [state["directions"] for state in states]
+    saved_norms = [state["norms"] for state in states]
+
+    # Leaving out the factor 1 - beta saves two passes over the memory.
+    directions = torch.stack(saved_directions)
+    momenta = torch.addcmul(gradients, directions, torch.stack(saved_norms), value=beta / (1 - beta))
+    norms = _measure_norms(momenta)
+    torch.div(momenta, norms, out=directions)
+    torch._foreach_copy_(saved_directions, directions.unbind())
+    torch._foreach_copy_(saved_norms, (norms * (1 - beta)).unbind())
+    return gradients.add_(momenta, alpha=beta)
 
 
 def orthogonalize(matrices: Tensor, *, half: bool = False) -> Tensor:
@@ -71,25 +93,24 @@ def orthogonalize(matrices: Tensor, *, half: bool = False) -> Tensor:
     end lower, and a matrix of zeros stays zero.
 
     Args:
-        matrices: Float32 matrices in the last two axes. They are overwritten.
+        matrices: Float32 matrices in the last two axes. They may be overwritten.
         half: Whether to compute the products and the result in float16.
     """
     stacked = matrices.reshape(-1, *matrices.shape[-2:])
-    normalize_(stacked)  # Now no value can overflow float16, and those that underflow are too small to matter.
+    # After this division, no value can overflow float16, and those that underflow are too small to matter.
+    normalized = torch.empty_like(stacked, dtype=torch.float16) if half else stacked
+    torch.div(stacked, _measure_norms(stacked), out=normalized)
     short_side, long_side = sorted(stacked.shape[1:])
-    if half:
-        result = _iterate(stacked.half())
-    elif long_side > MIN_GRAM_ASPECT_RATIO * short_side:
-        result = _iterate_on_gram(stacked)
+    if not half and long_side > MIN_GRAM_ASPECT_RATIO * short_side:
+        result = _iterate_on_gram(normalized)
     else:
-        result = _iterate(stacked)
+        result = _iterate(normalized)
     return result.view(matrices.shape)
 
 
-def normalize_(matrices: Tensor) -> Tensor:
-    """Divide each matrix in the last two axes by its Frobenius norm, in place. Return the divisors [..., 1, 1]."""
+def _measure_norms(matrices: Tensor) -> Tensor:
+    """Return the Frobenius norm [..., 1, 1] of each matrix in the last two axes, but never 0."""
     norms: Tensor = torch.linalg.vector_norm(matrices, dim=(-2, -1), keepdim=True) + EPSILON
-    matrices.div_(norms)
     return norms
 
 

@@ -12,33 +12,33 @@ from __future__ import annotations
 import gc
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.utils.checkpoint import checkpoint
 
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.errors import InsufficientMemory
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS, Batches
 from spikemesh.lm.family import Family
 from spikemesh.lm.tokenizer import Tokens
+from spikemesh.lm.train.compiling import compiled_blocks
 from spikemesh.lm.train.config import GPU_DEVICES, DevicePlan, TrainConfig
-from spikemesh.lm.train.failures import MEMORY_HINT, LossScale, explain_out_of_memory, is_out_of_memory
+from spikemesh.lm.train.failures import MEMORY_HINT, LossScale, describe_error, explain_out_of_memory, is_out_of_memory
+from spikemesh.lm.train.gpu.replay import Replay
+from spikemesh.lm.train.memory import estimate_moment_bytes, estimate_muon_temporary_bytes
 from spikemesh.lm.train.modules import Forward, RecurrentState, reset_rows
 from spikemesh.lm.train.optimizer import InnerOptimizer, group_parameters
-from spikemesh.lm.train.pass_memory import LOSS_CHUNK_LOGITS
+from spikemesh.lm.train.shortcuts import BatchResult, Pass, try_compiling, try_replay
+from spikemesh.notices import Code, Notice
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
-
-IGNORED_TARGET = -100
-"""The default `ignore_index` of `F.cross_entropy`."""
 
 T = TypeVar("T")
 Floats = npt.NDArray[np.float32]
@@ -65,19 +65,8 @@ class Batch(NamedTuple):
         state = None if self.state is None else [values[rows] for values in self.state]
         return self._replace(tokens=self.tokens[rows], resets=resets, state=state)
 
-
-class BatchResult(NamedTuple):
-    """What a backward pass yields besides the gradient.
-
-    Attributes:
-        loss: The cross-entropy in nats per token.
-        terms: The model's further losses, by name.
-        state: The state to carry, or None.
-    """
-
-    loss: Tensor
-    terms: dict[str, Tensor]
-    state: RecurrentState | None
+    def list_tensors(self) -> list[Tensor | None]:
+        return [self.tokens, self.resets, *(self.state or [])]
 
 
 class TrainingStep:
@@ -93,6 +82,9 @@ class TrainingStep:
         self.config = config
         self.optimizer = self._make_optimizer()
         self.carried_states = deque[RecurrentState | None]([None] * INTERLEAVE_STEPS, maxlen=INTERLEAVE_STEPS)
+        self._temporary_bytes = estimate_muon_temporary_bytes(model.family, config, model.plan)
+        self._lasting_bytes = estimate_moment_bytes(model.family, config, adafactor=model.plan.adafactor)
+        self._lasting_bytes += model.family.hooks.estimate_carried_bytes(config)
 
     def run(self, batch: Batch, lr: float) -> StepReport:
         """Take one step. The reported loss is the cross-entropy in nats per byte, and further terms are metrics.
@@ -112,8 +104,7 @@ class TrainingStep:
                 with explain_out_of_memory():  # The first step allocates the moments.
                     self.optimizer.step(lr)
             module.zero_grad()
-        for name, term in result.terms.items():
-            metrics[f"{name.removesuffix('_loss')}_loss"] = term.item()
+        metrics |= {name: value.item() for name, value in result.metrics.items()}
 
         targets = batch.tokens[:, 1:].numpy()
         num_bytes = family.tokenizer.count_bytes(targets)
@@ -129,6 +120,9 @@ class TrainingStep:
 
     def backward(self, batch: Batch) -> tuple[BatchResult, Tensor]:
         """Store the gradient of the next batch in the module. Return its losses, and the gradient's norm."""
+        # The optimizers allocate their moments in their first step, which comes after a graph has taken its memory.
+        has_moments = any(optimizer.state for optimizer in self.optimizer.optimizers)
+        self.model.headroom_bytes = self._temporary_bytes + (0 if has_moments else self._lasting_bytes)
         result, norm = self.model.backward(batch._replace(state=self.carried_states[0]))
         self.carried_states.append(result.state)
         return result, norm
@@ -156,14 +150,17 @@ class DeviceModel:
     Args:
         module: A result of `family.build`. It is moved to the plan's device.
         plan: The plan to start with. The attribute `plan` is the current one.
-        on_shrink: Called with the new plan after the device ran out of memory.
+        emit: Is told when the plan changes, because the device ran out of memory or a shortcut failed.
+
+    Attributes:
+        headroom_bytes: The device's memory that a CUDA graph must leave for the work between two passes.
 
     Raises:
         InsufficientMemory: The module does not fit on the device. The methods raise this if no micro-batch does.
     """
 
     def __init__(
-        self, family: Family, module: nn.Module, plan: DevicePlan, on_shrink: Callable[[DevicePlan], None] | None = None
+        self, family: Family, module: nn.Module, plan: DevicePlan, emit: Callable[[Notice], None] = lambda _: None
     ) -> None:
         self.family = family
         # Fused optimizers, collectives and copies from a GPU all take a tensor's elements in the order of its memory.
@@ -174,7 +171,10 @@ class DeviceModel:
             self.module = module.to(plan.device).train()
         self.plan = plan
         self.loss_scale = LossScale(plan.precision)
-        self._on_shrink = on_shrink
+        self.headroom_bytes = 0
+        self._emit = emit
+        self._shortcut: Pass | None = None
+        self._shortcut_key: object = None
 
     @property
     def gradients(self) -> list[Tensor]:
@@ -192,48 +192,121 @@ class DeviceModel:
         """
         scale = self.loss_scale.value
         while True:
-            loss, terms, state = self.run_within_memory(partial(self.accumulate_gradients, batch, scale))
+            loss, metrics, state = self.run_within_memory(partial(self.accumulate_gradients, batch, scale))
             gradients = self.gradients
             if scale != 1:
                 torch._foreach_div_(gradients, scale)
             # Only here does the host wait for the device, when the whole gradient has been launched.
-            norm, loss, *values = _wait_for(torch.stack([nn.utils.get_total_norm(gradients), loss, *terms.values()]))
-            terms = dict(zip(terms, values, strict=True))
+            norm, loss, *values = _wait_for(torch.stack([nn.utils.get_total_norm(gradients), loss, *metrics.values()]))
+            metrics = dict(zip(metrics, values, strict=True))
             if math.isfinite(norm):
                 self.loss_scale.record_success(scale)
-                return BatchResult(loss, terms, state), norm
+                return BatchResult(loss, metrics, state), norm
             if scale == 1 or not math.isfinite(loss + sum(values)):
                 self.loss_scale.record_failure()
-                return BatchResult(loss, terms, None), norm
+                return BatchResult(loss, metrics, None), norm
             scale /= 2
 
     def accumulate_gradients(self, batch: Batch, scale: float = 1.0) -> BatchResult:
         """Add `scale` times the gradient of each micro-batch. The returned losses are not scaled."""
-        forward = self.family.prepare(self.module, self.plan)
-        losses = []
-        mean_terms: dict[str, Tensor] = {}
-        states = []
-        for start in range(0, len(batch.tokens), self.plan.micro_batch):
-            part = batch.select_rows(slice(start, start + self.plan.micro_batch))
-            state = part.state
-            if state is not None and part.resets is not None:
-                state = reset_rows(state, self.upload(part.resets))
-            tokens = self.upload(part.tokens)
-            with self.autocast():
-                nats, state, terms = compute_losses(forward, tokens, state, in_chunks=self.plan.checkpointing)
-            if state is not None and part.resets is not None:
-                states.append([values.detach() for values in state])
-            if batch.num_targets is not None:
-                nats = nats[:, -batch.num_targets :]
-            share = len(part.tokens) / len(batch.tokens)
-            loss = nats.mean() * share
-            losses.append(loss.detach())
-            for name, term in terms.items():
-                loss = loss + term * share
-                mean_terms[name] = mean_terms.get(name, 0) + term.detach() * share
-            (loss * scale).backward()  # type: ignore[no-untyped-call]
-        carried = [torch.cat(tensors) for tensors in zip(*states, strict=True)]
-        return BatchResult(torch.stack(losses).sum(), mean_terms, carried or None)
+        batch_size = len(batch.tokens)
+        resets = None if batch.resets is None else self.upload(batch.resets)
+        batch = batch._replace(tokens=self.upload(batch.tokens), resets=resets)
+        scale_tensor = batch.tokens.new_full((), scale, dtype=torch.float32)  # A graph would freeze a number.
+        run = self._choose_pass(batch, scale_tensor)
+
+        loss = scale_tensor.new_zeros(())
+        means: dict[str, Tensor] = {}
+        carried: RecurrentState = []
+        for start in range(0, batch_size, self.plan.micro_batch):
+            rows = slice(start, start + self.plan.micro_batch)
+            result = run(scale_tensor, *batch.select_rows(rows).list_tensors())
+            # A replay overwrites its previous result, so none of its tensors may be kept.
+            loss = loss + result.loss
+            means |= {name: means.get(name, 0) + value for name, value in result.metrics.items()}
+            if result.state:
+                carried = carried or [values.new_empty(batch_size, *values.shape[1:]) for values in result.state]
+                torch._foreach_copy_([values[rows] for values in carried], result.state)
+            del result  # The next pass needs the memory of its state.
+        return BatchResult(loss, means, carried or None)
+
+    def _run_pass(
+        self,
+        scale: Tensor,
+        tokens: Tensor,
+        resets: Tensor | None,
+        *carried: Tensor,
+        batch_size: int,
+        num_targets: int | None,
+        is_compiled: bool = False,
+    ) -> BatchResult:
+        """Add the gradient of one micro-batch. The results are its shares of the means over the whole batch."""
+        hooks = self.family.hooks
+        state = list(carried) or None
+        if state is not None and resets is not None:
+            state = reset_rows(state, resets)
+        objective = hooks.prepare_objective(self.module, self.plan, is_compiled=is_compiled)
+        compiling = compiled_blocks(self.module) if is_compiled else nullcontext()
+        with self.autocast(), compiling, hooks.measure_pass(self.module) as metrics:
+            nats, state, terms = objective(tokens, state)
+        if num_targets is not None:
+            nats = nats[:, -num_targets:]
+        share = len(tokens) / batch_size
+        loss = nats.mean()
+        (sum(terms.values(), loss) * (share * scale)).backward()  # type: ignore[no-untyped-call]
+
+        metrics |= {f"{name.removesuffix('_loss')}_loss": term for name, term in terms.items()}
+        shares = {name: value.detach() * share for name, value in metrics.items()}
+        state = None if state is None or resets is None else [values.detach() for values in state]
+        return BatchResult(loss.detach() * share, shares, state)
+
+    def _choose_pass(self, batch: Batch, scale: Tensor) -> Pass:
+        """Return the fastest way to run the batch's micro-batches that the plan allows, and that passes its trial."""
+        plan = self.plan
+        batch_size = len(batch.tokens)
+        eager = partial(self._run_pass, batch_size=batch_size, num_targets=batch.num_targets)
+        has_one_shape = batch_size % min(plan.micro_batch, batch_size) == 0
+        if not (plan.compiled or (plan.replayed and has_one_shape)):
+            self.release()
+            return eager
+
+        # The trial needs a loss scale at which fp16 neither overflows nor underflows.
+        inputs = [scale.sqrt(), *batch.select_rows(slice(plan.micro_batch)).list_tensors()]
+        shapes = [None if values is None else values.shape for values in inputs]
+        addresses = [values.data_ptr() for values in self.module.parameters()]
+        key = plan, batch_size, batch.num_targets, shapes, addresses
+        if key != self._shortcut_key:
+            self.release()
+            self._shortcut = self._try_shortcut(eager, inputs)
+            self._shortcut_key = key
+        return self._shortcut or eager
+
+    def _try_shortcut(self, eager: Pass, inputs: Sequence[Tensor | None]) -> Pass | None:
+        """Return the plan's shortcut. If that fails, remove it from the plan, and say why."""
+        try:
+            if self.plan.compiled:
+                return try_compiling(eager, inputs, self.module)
+            return try_replay(eager, inputs, self.module, self.headroom_bytes)
+        except Exception as error:  # Compilers and drivers raise many types. A fault of the model happens again.
+            if is_out_of_memory(error):
+                raise
+            reason = describe_error(error)
+        name = "torch.compile" if self.plan.compiled else "a CUDA graph"
+        self.module.zero_grad()
+        self.plan = replace(self.plan, compiled=False, replayed=False)
+        text = f"training without {name}, which is slower, because {reason}"
+        self._emit(Notice.info(Code.PLAN_CHANGED, text, plan=str(self.plan)))
+        return None
+
+    def release(self) -> None:
+        """Drop the shortcut, which frees the memory of a graph. The next gradient repeats its trial."""
+        self._shortcut = None
+        self._shortcut_key = None
+
+    def copy_weights(self, weights: Tensor) -> Tensor:
+        """Return a copy of a parameter that is valid until the next pass. It takes the place of the gradient."""
+        gradient = self._shortcut.gradients.get(weights) if isinstance(self._shortcut, Replay) else None
+        return weights.clone() if gradient is None else gradient.copy_(weights)
 
     def compute_nats(self, sequences: Tokens) -> Floats:
         """Return the cross-entropy [B, L] of each token of `sequences` [B, L + 1], each of which starts a new text."""
@@ -246,9 +319,10 @@ class DeviceModel:
         def compute() -> tuple[Tensor, Tensor]:
             parts = []
             sums = []
-            with self.evaluating() as forward:
+            with self.evaluating():
+                objective = self.family.hooks.prepare_objective(self.module, self.plan)
                 for tokens in torch.split(torch.from_numpy(sequences), self.plan.micro_batch):
-                    nats, _, terms = compute_losses(forward, self.upload(tokens), in_chunks=self.plan.checkpointing)
+                    nats, _, terms = objective(self.upload(tokens), None)
                     parts.append(nats)
                     sums.append(sum(terms.values(), nats.new_zeros(len(tokens))))
             return torch.cat(parts), torch.cat(sums)
@@ -271,23 +345,27 @@ class DeviceModel:
         """Clear the gradients and return `function()`. Shrink the plan until that call fits in memory."""
         while True:
             self.module.zero_grad()
+            has_graph = isinstance(self._shortcut, Replay)
             try:
                 return function()
             except (RuntimeError, MemoryError) as error:
                 if not is_out_of_memory(error):
                     raise
-                smaller = self.plan.shrink(loops_over_time=self.family.loops_over_time)
+                # The memory of a graph serves nothing else, so the same plan may fit without it.
+                smaller = self.plan if has_graph else self.plan.shrink(loops_over_time=self.family.loops_over_time)
                 if smaller is None:
                     problem = f"out of memory with the smallest settings ({self.plan})."
                     raise InsufficientMemory(problem, hint=MEMORY_HINT) from error
             # Free memory outside the `except` block, because the traceback refers to the activations.
             self.module.zero_grad()
+            self.release()
             gc.collect()
             if self.plan.device in (*GPU_DEVICES, "mps"):  # cuBLAS and Triton cannot allocate from torch's cache.
                 torch.get_device_module(self.plan.device).empty_cache()
-            self.plan = smaller
-            if self._on_shrink is not None:
-                self._on_shrink(smaller)
+            if smaller != self.plan:
+                self.plan = smaller
+                text = f"ran out of memory; repeating the step with: {smaller}"
+                self._emit(Notice.warning(Code.RAN_OUT_OF_MEMORY, text, plan=str(smaller)))
 
     def autocast(self) -> AbstractContextManager[object]:
         """Return a context in which matrix products use the plan's precision."""
@@ -301,51 +379,6 @@ class DeviceModel:
         if self.plan.device == "cuda" and x.is_cpu:
             x = x.pin_memory()
         return x.to(self.plan.device, non_blocking=self.plan.device == "cuda")
-
-
-class Losses(NamedTuple):
-    """A model's `Output` with the cross-entropy [B, L] in place of the logits. All losses are float32."""
-
-    nats: Tensor
-    state: RecurrentState | None
-    terms: Mapping[str, Tensor]
-
-
-def compute_losses(
-    forward: Forward, sequences: Tensor, state: RecurrentState | None = None, *, in_chunks: bool = False
-) -> Losses:
-    """Predict each token of `sequences` [B, L + 1] from those before it. A masked token has the loss 0."""
-    ids = torch.maximum(sequences, ~sequences)
-    targets = sequences[:, 1:].masked_fill(sequences[:, 1:] < 0, IGNORED_TARGET)
-    output = forward(ids[:, :-1], state)
-    terms = {name: term.float() for name, term in output.losses.items()}  # The loss scale would overflow fp16.
-    return Losses(cross_entropy(output.logits, targets, in_chunks=in_chunks), output.state, terms)
-
-
-def cross_entropy(logits: Tensor, targets: Tensor, *, in_chunks: bool = False) -> Tensor:
-    """Return the loss [B, L] of each of the `targets` [B, L] in nats.
-
-    Args:
-        in_chunks: Whether to save memory by computing the probabilities of a few tokens at a time, and again in the
-            backward pass. `F.linear_cross_entropy` would save more, but only if the logits come from a linear layer.
-    """
-    is_time_major = logits.stride(1) > logits.stride(0)
-    if is_time_major:  # Flattening the logits in the order of their memory needs no copy.
-        logits = logits.transpose(0, 1)
-        targets = targets.T
-    if in_chunks and logits.numel() > LOSS_CHUNK_LOGITS:
-        chunk_tokens = LOSS_CHUNK_LOGITS // logits.shape[2]
-        logit_chunks = torch.split(logits.flatten(0, 1), chunk_tokens)
-        chunks = zip(logit_chunks, torch.split(targets.flatten(), chunk_tokens), strict=True)
-        nats = torch.cat([checkpoint(_flat_cross_entropy, *chunk, use_reentrant=False) for chunk in chunks])
-    else:
-        nats = _flat_cross_entropy(logits.flatten(0, 1), targets.flatten())
-    nats = nats.view(targets.shape)
-    return nats.T if is_time_major else nats
-
-
-def _flat_cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
-    return F.cross_entropy(logits.float(), targets, reduction="none")
 
 
 def _wait_for(x: Tensor) -> Tensor:

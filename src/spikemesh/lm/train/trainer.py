@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 
 from spikemesh.diloco.hook import StepHook
@@ -43,6 +44,7 @@ from spikemesh.lm.train.failures import explain_out_of_memory
 from spikemesh.lm.train.gpu.sharing import DeviceSharing, SharingOptions
 from spikemesh.lm.train.memory import tune_allocator
 from spikemesh.lm.train.step import DeviceModel, TrainingStep
+from spikemesh.notices import Notice
 from spikemesh.swarm.codec import Tensors
 from spikemesh.utils.coordinates import Vector
 
@@ -87,7 +89,7 @@ class Trainer(LocalModel):
         fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
         plan: The device, precision and micro-batch size (see `plan_training`). None runs whole batches on the CPU in
             float32.
-        on_shrink: Called with the smaller plan that the trainer switches to after running out of memory.
+        emit: Is told when a step changes the plan, as after running out of memory.
         ranks: The processes that share each batch. This one must be rank 0, and have called `send_setup`.
         scratch_folder: Where large temporary files go (see `Scratch`).
         in_background: Whether the outer optimizer works on a copy of the weights in main memory, instead of on the
@@ -120,7 +122,7 @@ class Trainer(LocalModel):
         held_out: Text | None = None,
         fixed_point_exponent: int = -26,
         plan: DevicePlan | None = None,
-        on_shrink: Callable[[DevicePlan], None] | None = None,
+        emit: Callable[[Notice], None] = lambda _: None,
         ranks: Ranks | None = None,
         scratch_folder: Path | None = None,
         in_background: bool | None = None,
@@ -135,7 +137,7 @@ class Trainer(LocalModel):
         self.data_wait_s = 0.0
         with explain_out_of_memory():
             self.model = load_module(family, initial_weights)
-        on_device = DeviceModel(family, self.model, plan, on_shrink)
+        on_device = DeviceModel(family, self.model, plan, emit)
         make_step = TrainingStep if ranks is None else partial(DataParallelStep, ranks)
         self.step = make_step(on_device, train_config)
         self.sharing = DeviceSharing(self.step, sharing or SharingOptions())
@@ -148,7 +150,8 @@ class Trainer(LocalModel):
 
         if in_background is None:
             in_background = plan.device not in FOREGROUND_DEVICES and plan.allows_mirror
-        mirror = Mirror(DeviceWeights(self.model, self.sharing.unpark), initial_weights) if in_background else None
+        weights = DeviceWeights(self.model, self.sharing.unpark, on_device.copy_weights)
+        mirror = Mirror(weights, initial_weights) if in_background else None
         outer = OuterOptimizer(
             ParameterVector(self.model) if mirror is None else mirror,
             outer_config,
@@ -295,13 +298,20 @@ class DeviceWeights:
 
     Args:
         unpark: Brings the model back to its device, if it is parked in main memory.
+        copy: Copies a parameter for `stash`.
     """
 
     is_float32 = True
 
-    def __init__(self, model: nn.Module, unpark: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        unpark: Callable[[], None] = lambda: None,
+        copy: Callable[[Tensor], Tensor] = torch.clone,
+    ) -> None:
         self._model = model
         self._unpark = unpark
+        self._copy = copy
         self._stash: list[Tensor] = []
 
     @property
@@ -319,10 +329,10 @@ class DeviceWeights:
         upload(changes, self._parameters, add=True)
 
     def stash(self) -> None:
-        """Save the weights on their device for `unstash`. Between steps, the freed gradients leave that much room."""
+        """Save the weights on their device for `unstash`. Between steps, the gradients leave that much room."""
         self._unpark()
-        with explain_out_of_memory():
-            self._stash = [values.clone() for values in self._parameters]
+        with explain_out_of_memory(), torch.no_grad():
+            self._stash = [self._copy(values) for _, values in sorted(self._model.named_parameters())]
 
     def unstash(self) -> None:
         for values, saved in zip(self._parameters, self._stash, strict=True):

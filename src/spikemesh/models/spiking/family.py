@@ -24,8 +24,9 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from spikemesh.lm.data import TokenizedText
+    from spikemesh.lm.train.losses import Objective
     from spikemesh.lm.train.modules import Forward, RecurrentState
-    from spikemesh.models.spiking.model import SpikingLM
+    from spikemesh.models.spiking.model import FusedModel, ModelState, SpikingLM
     from spikemesh.models.spiking.model.weights import Floats
 
 MIN_SPIKE_RATE = 0.01
@@ -83,16 +84,6 @@ class SpikingFamily(Family):
             multiplier *= train.lr_base_fan_in / matrix.fan_in
         return ParamGroup(multiplier, train.weight_decay, allows_muon=True, is_head=matrix.role is Role.HEAD)
 
-    @contextmanager
-    def measure(self, module: Any) -> Iterator[dict[str, float]]:
-        from spikemesh.models.spiking.model import record_spike_rates
-
-        metrics: dict[str, float] = {}
-        with record_spike_rates(module) as rates:
-            yield metrics
-        sizes = {name: module.get_submodule(name).num_neurons for name in rates}
-        metrics["spike_rate"] = sum(rates[name] * size for name, size in sizes.items()) / max(1, sum(sizes.values()))
-
     @cached_property
     def tensors(self) -> tuple[TensorSpec, ...]:
         return self.config.layout.tensor_specs()
@@ -119,19 +110,12 @@ class SpikingFamily(Family):
 
     def prepare(self, module: Any, plan: DevicePlan) -> Forward:
         from spikemesh.lm.train.modules import Output
-        from spikemesh.lm.train.step import DTYPES
-        from spikemesh.models.spiking.model import FusedModel
-        from spikemesh.models.spiking.model.fused_check import find_fallbacks
 
         module.activation_checkpointing = plan.checkpointing
-        model = module
-        if plan.fused:
-            dtype = DTYPES[plan.precision]
-            model = FusedModel(module, dtype, find_fallbacks(self.config, module.device, dtype))
+        model = _fuse(module, plan) if plan.fused else module
 
         def forward(tokens: Tensor, state: RecurrentState | None) -> Output:
-            previous = None if state is None else module.initial_state(batch_size=0).with_tensors(state)
-            logits, following = model(tokens, previous)
+            logits, following = model(tokens, _unpack_state(module, state))
             return Output(logits, following.to_tensors())
 
         return forward
@@ -150,10 +134,35 @@ class SpikingHooks(FamilyHooks):
     """The spiking model's sparse matrices, carried states and fused kernels."""
 
     family: SpikingFamily
+    can_replay = True
 
     @property
     def num_weights(self) -> int:
         return self.family.config.layout.num_weights
+
+    def prepare_objective(self, module: Any, plan: DevicePlan, *, is_compiled: bool = False) -> Objective:
+        from spikemesh.lm.train.losses import Losses, split_targets
+
+        if not plan.fused:
+            return super().prepare_objective(module, plan, is_compiled=is_compiled)
+        module.activation_checkpointing = plan.checkpointing
+        model = _fuse(module, plan)
+
+        def compute(sequences: Tensor, state: RecurrentState | None) -> Losses:
+            nats, following = model.compute_nats(*split_targets(sequences), _unpack_state(module, state))
+            return Losses(nats, following.to_tensors(), {})
+
+        return compute
+
+    @contextmanager
+    def measure_pass(self, module: Any) -> Iterator[dict[str, Tensor]]:
+        from spikemesh.models.spiking.model.spike_rates import average_rates, record_on_device
+
+        metrics: dict[str, Tensor] = {}
+        with record_on_device(module) as rates:
+            yield metrics
+        if rates:
+            metrics["spike_rate"] = average_rates(module, rates)
 
     def check_metrics(self, metrics: Mapping[str, float]) -> Iterator[Notice]:
         rate = metrics.get("spike_rate")
@@ -213,3 +222,16 @@ class SpikingHooks(FamilyHooks):
         from spikemesh.models.spiking.agreement import compare_with_cpu
 
         compare_with_cpu(self.family, train, plan).require_close(plan.device)
+
+
+def _fuse(module: SpikingLM, plan: DevicePlan) -> FusedModel:
+    from spikemesh.lm.train.step import DTYPES
+    from spikemesh.models.spiking.model import FusedModel
+    from spikemesh.models.spiking.model.fused_check import find_fallbacks
+
+    dtype = DTYPES[plan.precision]
+    return FusedModel(module, dtype, find_fallbacks(module.config, module.device, dtype))
+
+
+def _unpack_state(module: SpikingLM, state: RecurrentState | None) -> ModelState | None:
+    return None if state is None else module.initial_state(batch_size=0).with_tensors(state)

@@ -74,7 +74,7 @@ def estimate_pass_bytes(config: ModelConfig, train_config: TrainConfig, plan: De
         on_cpu = plan.device == "cpu"
         sequence_bytes = _estimate_sequence_bytes(config, train_config, on_cpu, value_bytes, plan.checkpointing)
     pass_bytes = plan.micro_batch * sequence_bytes
-    if half and (plan.fused or not plan.checkpointing):
+    if half and not plan.checkpointing:
         pass_bytes += 2 * config.layout.num_synapses  # The backward pass keeps a 16-bit copy of each matrix.
     return pass_bytes
 
@@ -90,8 +90,9 @@ def _estimate_fused_sequence_bytes(config: ModelConfig, length: int, value_bytes
 
     # The peak comes while the backward pass is in the output layer or in the last block.
     head_neurons = (4 + 2 * value_bytes) * config.d_embedding
-    copy_head = (4 + value_bytes) * config.vocab_size if config.copy_length else 0  # the votes and the head's logits
-    in_head = head_neurons + copy_head + LOSS_BYTES_PER_LOGIT * config.vocab_size
+    # The fused loss holds the votes, the logits and their gradient.
+    logit_bytes = 4 + 2 * value_bytes if config.copy_length else LOSS_BYTES_PER_LOGIT
+    in_head = head_neurons + logit_bytes * config.vocab_size
     in_block = stream + currents + value_bytes * config.num_hidden + (block if checkpointing else 0)
     return length * (saved + max(in_head, in_block)) + 2 * _count_sequence_state_bytes(config)
 

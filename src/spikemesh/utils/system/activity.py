@@ -162,3 +162,12 @@ class GpuMeter:
         for pid in self._list_own_pids():
             percent_by_pid.pop(pid, None)
         return self._to_load(sum(map(mean, percent_by_pid.values())))
+
+
+def read_driver_version() -> str | None:
+    """Return the version of NVIDIA's driver, if there is one."""
+    try:
+        pynvml.nvmlInit()
+        return str(pynvml.nvmlSystemGetDriverVersion())
+    except pynvml.NVMLError:
+        return None

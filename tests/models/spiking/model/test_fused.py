@@ -19,7 +19,7 @@ from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.layers import compiled
 from spikemesh.models.spiking.layers.fused import launch
 from spikemesh.models.spiking.layers.fused.trial import FusedOp
-from spikemesh.models.spiking.model import ModelState, SpikingLM, fused_check, initialize, record_spike_rates
+from spikemesh.models.spiking.model import ModelState, SpikingLM, fused_check, initialize
 from tests.models.spiking.model.conftest import FULL_CONFIG, VARIANTS, perturb
 
 pytestmark = pytest.mark.long
@@ -40,9 +40,8 @@ def use_emulator(emulated_t4: None) -> None:
 
 def take_step(model: SpikingLM, batch: Batch, plan: DevicePlan) -> dict[str, Tensor]:
     """Return all that a step computes: the loss, the gradients, the spike rates and the carried state."""
-    with record_spike_rates(model) as rates:
-        (loss, _, state), _ = DeviceModel(SpikingFamily(model.config), model, plan).backward(batch)
-    results = {"loss": loss, "rates": torch.tensor([rates[name] for name in model.config.layout.populations])}
+    (loss, metrics, state), _ = DeviceModel(SpikingFamily(model.config), model, plan).backward(batch)
+    results = {"loss": loss, "rate": metrics["spike_rate"]}
     results |= {name: values.grad for name, values in model.named_parameters()}
     if state is not None:
         state = model.initial_state(0).with_tensors(state)

@@ -9,6 +9,7 @@ import numpy as np
 
 from tests.support.ptx.errors import KernelError, UnknownInstructionError
 from tests.support.ptx.instructions.decoding import Effect, Operands, decodes, elementwise
+from tests.support.ptx.instructions.transfers import as_list, make_address_reader
 from tests.support.ptx.memory import WARP_SIZE, Array
 from tests.support.ptx.threads import Threads
 
@@ -46,5 +47,23 @@ def shuffle(operands: Operands) -> Effect:
     def effect(threads: Threads) -> None:
         _check_convergence(threads, WARP_SIZE)
         exchange(threads)
+
+    return effect
+
+
+@decodes(r"ldmatrix\.sync\.aligned\.m8n8\.x[124]\.shared\.b16")
+def load_matrices(operands: Operands) -> Effect:
+    """Eight lanes give the addresses of a matrix's rows of 16 bytes, and four lanes share each row."""
+    destinations, address = operands
+    read_addresses = make_address_reader(address)
+
+    def effect(threads: Threads) -> None:
+        _check_convergence(threads, WARP_SIZE)
+        rows = read_addresses(threads).reshape(-1, WARP_SIZE)
+        lanes = np.arange(WARP_SIZE)
+        for index, destination in enumerate(as_list(destinations)):
+            addresses = rows[:, 8 * index + lanes // 4] + 4 * (lanes % 4)
+            data = threads.shared_memory.load(threads.select(threads.numbers), addresses.ravel(), 4)
+            threads.write_selected(destination, data.view(np.uint32)[:, 0])
 
     return effect

@@ -28,6 +28,7 @@ class Parking:
     def park(self) -> None:
         step = self._step
         step.model.module.zero_grad()
+        step.model.release()
         attributes = [vars(module) for module in step.model.module.modules()]
         states = [optimizer.state for optimizer in step.optimizer.optimizers]
         for tensor in _iter_tensors([attributes, states, list(step.carried_states)]):

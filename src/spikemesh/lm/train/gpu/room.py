@@ -65,7 +65,12 @@ def empty_cache() -> None:
 def release_memory(device: str) -> None:
     """Do what `empty_cache` does, and also free the workspaces of matrix products, which take up to 64 MB."""
     if device == "cuda" and PRODUCTS_LOCK.acquire(blocking=False):
-        with contextlib.suppress(AttributeError):  # torch has no public function for this.
-            torch._C._cuda_clearCublasWorkspaces()
+        free_workspaces()
         PRODUCTS_LOCK.release()
     empty_cache()
+
+
+def free_workspaces() -> None:
+    """Free the workspaces of all threads' matrix products on CUDA. The caller must hold `PRODUCTS_LOCK`."""
+    with contextlib.suppress(AttributeError):  # torch has no public function for this.
+        torch._C._cuda_clearCublasWorkspaces()

@@ -199,6 +199,8 @@ class DeviceSharing:
             return
         self.pause_reason = None
         self._planned_room_bytes = own_bytes
+        if plan != model.plan:
+            model.release()
         room.empty_cache()
         room.cap_memory(self._device, CAP_FRACTION * room.measure_room(self._device))
         if plan != model.plan:

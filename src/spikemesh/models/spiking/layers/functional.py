@@ -236,9 +236,9 @@ def _passes_comparison(device: torch.device, dtype: torch.dtype) -> bool:
     return problem is None
 
 
-def list_lif_cases(dtype: torch.dtype, shape: tuple[int, int, int] = (11, 3, 100)) -> list[Case]:
+def list_lif_cases(dtype: torch.dtype, shape: tuple[int, ...] = (11, 3, 100)) -> list[Case]:
     """Return the start-up comparison of the Triton kernel, for currents of `dtype` and `shape` [L, B, N]."""
-    length, batch_size, num_neurons = shape
+    length, batch_size, num_neurons, *_ = shape
     random = partial(draw, torch.Generator().manual_seed(0))
     x = random(length, batch_size, num_neurons).to(dtype)
     # With these values, all arithmetic is exact, so rounding cannot change an event.

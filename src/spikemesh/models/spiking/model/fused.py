@@ -20,11 +20,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from spikemesh.lm.train.losses import cross_entropy
 from spikemesh.models.spiking.layers import LIF
 from spikemesh.models.spiking.layers.functional import call_with_recomputation
-from spikemesh.models.spiking.layers.fused.copy_head import fused_copy_head
+from spikemesh.models.spiking.layers.fused.loss import fused_loss
 from spikemesh.models.spiking.layers.fused.neurons import Neurons, read_currents, read_stream
-from spikemesh.models.spiking.layers.fused.products import Weight, cast_weight, project
+from spikemesh.models.spiking.layers.fused.products import project
 from spikemesh.models.spiking.layers.fused.recurrence import fused_recurrence
 from spikemesh.models.spiking.layers.fused.trial import FusedOp
 from spikemesh.models.spiking.model import fallbacks
@@ -42,8 +43,8 @@ class _Stream(NamedTuple):
 class FusedModel:
     """Runs a `SpikingLM` with the kernels of `layers.fused`. Gradients arrive in that model's parameters.
 
-    The constructor casts the matrices, so create a new instance whenever the weights have changed. Forward hooks of
-    the model's modules are not called. `fused_check.find_fused_problem` says whether a model and a GPU are supported.
+    Forward hooks of the model's modules are not called. `fused_check.find_fused_problem` says whether a model and a
+    GPU are supported.
 
     Args:
         model: The model, with float32 parameters.
@@ -57,11 +58,29 @@ class FusedModel:
         self._model = model
         self._dtype = dtype
         self._broken = broken
-        self._blocks = [_FusedBlock(cast("Block", block), dtype, broken) for block in model.blocks]
-        self._w_head = cast_weight(model.head.w_out.weight, dtype, is_token_major=True)
+        self._blocks = [_FusedBlock(cast("Block", block), broken) for block in model.blocks]
 
     def __call__(self, tokens: Tensor, state: ModelState | None = None) -> tuple[Tensor, ModelState]:
         """Compute `SpikingLM.forward`."""
+        logits, searched, state = self._run_layers(tokens, state)
+        return self._raise_logits(logits, searched), state
+
+    def compute_nats(self, tokens: Tensor, targets: Tensor, state: ModelState | None) -> tuple[Tensor, ModelState]:
+        """Return the cross-entropy of the `targets` [B, L] in place of the logits, which is faster."""
+        logits, searched, state = self._run_layers(tokens, state)
+        copy_head = self._model.copy_head
+        if copy_head is None or FusedOp.COPY_HEAD in self._broken:
+            return cross_entropy(self._raise_logits(logits, searched), targets), state
+        return fused_loss(logits, targets.T, searched, *copy_head.compute_factors(len(searched))).T, state
+
+    def _raise_logits(self, logits: Tensor, searched: Tensor) -> Tensor:
+        """Apply the plain copy head, and return float32 logits [B, L, V]."""
+        if self._model.copy_head is not None:
+            logits = self._model.copy_head(logits, searched)
+        return logits.float().transpose(0, 1)
+
+    def _run_layers(self, tokens: Tensor, state: ModelState | None) -> tuple[Tensor, Tensor, ModelState]:
+        """Return the output layer's logits [L, B, V], the tokens that the copy head searches, and the next state."""
         model = self._model
         batch_size, length = tokens.shape
         previous = model.initial_state(batch_size) if state is None else state
@@ -79,16 +98,9 @@ class FusedModel:
         head_state = dict(previous.layers[-1])
         unshuffled = torch.arange(model.config.d_embedding, device=self.device)
         _, events = _read_stream(model.head, self._fold(stream), unshuffled, head_state, self._broken)
-        (logits,) = project(events, self._w_head)
-        logits = logits.view(length, batch_size, -1)
-        if model.copy_head is not None:
-            # A new text has nothing to copy before its start, so the padding need not be searched.
-            searched = tokens.T if state is None else context
-            if FusedOp.COPY_HEAD in self._broken:
-                logits = model.copy_head(logits, searched)
-            else:
-                logits = fused_copy_head(logits, searched, *model.copy_head.compute_factors(len(searched)))
-        return logits.float().transpose(0, 1), ModelState(context[length:], (*layers, head_state))
+        (logits,) = project(events, model.head.w_out.weight, is_token_major=True)
+        searched = tokens.T if state is None else context  # A new text has nothing to copy before its start.
+        return logits.view(length, batch_size, -1), searched, ModelState(context[length:], (*layers, head_state))
 
     def _embed(self, tokens: Tensor) -> _Stream:
         """Start the stream with the embeddings of `tokens` [L, B]."""
@@ -110,15 +122,11 @@ class FusedModel:
 
 
 class _FusedBlock:
-    """A `Block` whose matrices have been cast."""
+    """Runs a `Block`."""
 
-    def __init__(self, block: Block, dtype: torch.dtype, broken: Collection[FusedOp]) -> None:
+    def __init__(self, block: Block, broken: Collection[FusedOp]) -> None:
         self._block = block
         self._broken = broken
-        self._input_weights: list[Weight] = [cast_weight(block.w_in.weight, dtype)]
-        if block.config.d_memory:
-            self._input_weights.append(cast_weight(block.w_memory.weight, dtype))
-        self._w_out = cast_weight(block.w_out.weight, dtype)
 
     def __call__(self, u: Tensor, branch: Tensor, state: LayerState) -> tuple[_Stream, LayerState]:
         block = self._block
@@ -126,13 +134,14 @@ class _FusedBlock:
         _, destination = block.input_shuffle.get_indices(u.device)
         u, a = _read_stream(block, _Stream(u, branch), destination, state, self._broken)
 
-        currents = list(project(a, *self._input_weights))
+        layers = [block.w_in, block.w_memory] if block.config.d_memory else [block.w_in]
+        currents = list(project(a, *(layer.weight for layer in layers)))
         if block.config.d_memory:
             recur = fallbacks.run_recurrence if FusedOp.RECURRENCE in self._broken else fused_recurrence
             currents[1], state["memory"] = recur(currents[1], block.memory.bias, state["memory"])
         h, state["hidden"] = self._run_hidden(currents, state["hidden"])
 
-        (branch,) = project(h, self._w_out)
+        (branch,) = project(h, block.w_out.weight)
         return _Stream(u, branch), state
 
     def _run_hidden(self, currents: list[Tensor], v: Tensor) -> tuple[Tensor, Tensor]:
@@ -184,4 +193,5 @@ def _describe(population: LIF, destination: Tensor, *, normalize: bool) -> Neuro
 
 def _report_rate(population: LIF, event_counts: list[Tensor], events: Tensor) -> None:
     if population.on_spike_rate is not None:
-        population.on_spike_rate(torch.cat(event_counts).sum() / events.numel())
+        counts = torch.cat(event_counts) if len(event_counts) > 1 else event_counts[0]
+        population.on_spike_rate(counts.sum() / events.numel())

@@ -26,10 +26,11 @@ from spikemesh.lm.family import Family
 from spikemesh.lm.reference import NUM_SEQUENCES, compute_reference_losses, losses_agree
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train.config import DevicePlan
+from spikemesh.lm.train.losses import IGNORED_TARGET, cross_entropy
 from spikemesh.models.spiking.layers.copy_head import compute_copy_head
 from spikemesh.models.spiking.layers.functional import list_lif_cases
 from spikemesh.models.spiking.layers.fused.check import Case, Operation, draw, explain_missing_triton
-from spikemesh.models.spiking.layers.fused.copy_head import fused_copy_head
+from spikemesh.models.spiking.layers.fused.loss import fused_loss
 from spikemesh.models.spiking.layers.fused.neurons import MAX_TAPS, Activity, Neurons, read_currents, read_stream
 from spikemesh.models.spiking.layers.fused.recurrence import fused_recurrence
 from spikemesh.models.spiking.layers.fused.trial import FusedOp, find_broken_ops, run_child
@@ -38,7 +39,6 @@ from spikemesh.models.spiking.model.config import ModelConfig
 
 SURROGATE_SLOPE = 2.0
 MAX_EVENT = 5
-VOCAB_SIZE = 1100
 TEXT = b"the spike, then the spikes, and then a train of spikes. " * 3
 
 
@@ -52,9 +52,12 @@ class Shape(NamedTuple):
     length: int = 11
     batch_size: int = 13
     num_neurons: int = 70
+    vocab_size: int = 1101
 
 
 DEFAULT_SHAPE = Shape()
+ALIGNED_SHAPE = Shape(length=36, batch_size=2, num_neurons=9, vocab_size=1104)
+"""Some kernels have a faster version for rows whose size is a multiple of 4."""
 
 
 def explain_unsupported(config: ModelConfig, device: torch.device) -> str | None:
@@ -113,8 +116,8 @@ def compare_with_module(family: Family, device: torch.device) -> str | None:
 
 
 def iter_cases(dtype: torch.dtype, shape: Shape = DEFAULT_SHAPE) -> Iterator[Case]:
-    """Yield cases that launch every version of every kernel for events of `dtype`."""
-    length, batch_size, num_neurons = shape
+    """Yield cases that launch every kernel for events of `dtype`."""
+    length, batch_size, num_neurons, vocab_size = shape
     random = partial(draw, torch.Generator().manual_seed(0))
     # `random` is between -2 and 2, so the decays are between 0 and 1.
     beta = (random(num_neurons) + 2.1) / 4.3
@@ -139,15 +142,17 @@ def iter_cases(dtype: torch.dtype, shape: Shape = DEFAULT_SHAPE) -> Iterator[Cas
 
     # The second row has a short document, and then one that repeats it. Large logits reach the exponent's limits.
     tokens = torch.tensor([[*TEXT], [*TEXT[:-40], END_OF_TEXT, *TEXT[:19], END_OF_TEXT, *TEXT[:19]]]).T
-    tokens = torch.where(tokens == ord(" "), VOCAB_SIZE - 1, tokens)
-    logits = (random(length, 2, VOCAB_SIZE) ** 5).to(dtype)
+    tokens = torch.where(tokens == ord(" "), vocab_size - 1, tokens)
+    logits = (random(length, 2, vocab_size) ** 5).to(dtype)
     factors = random(7).exp(), random(len(TEXT) - 20).exp(), torch.tensor([0.75]), torch.tensor([1.25])
-    yield Case(FusedOp.COPY_HEAD, _fused_copy_head, _plain_copy_head, (logits, tokens, *factors))
+    targets = tokens.roll(-1, 0)[-length:].clone()
+    targets[0, 0] = IGNORED_TARGET
+    yield Case(FusedOp.COPY_HEAD, _fused_copy_head, _plain_copy_head, (logits, targets, tokens, *factors))
 
 
 def list_all_cases(dtype: torch.dtype) -> list[Case]:
-    """Return the cases of every `FusedOp`."""
-    return [*iter_cases(dtype), *list_lif_cases(dtype)]
+    """Return cases that launch every version of every kernel."""
+    return [*iter_cases(dtype), *iter_cases(dtype, ALIGNED_SHAPE), *list_lif_cases(dtype)]
 
 
 def _describe(beta: Tensor, threshold: Tensor) -> Neurons:
@@ -175,11 +180,11 @@ def _run_hidden(read: Callable[..., Activity], x: Tensor, beta: Tensor, threshol
 
 
 def _fused_copy_head(*inputs: Tensor) -> list[Tensor]:
-    return [fused_copy_head(*inputs)]
+    return [fused_loss(*inputs)]
 
 
-def _plain_copy_head(*inputs: Tensor) -> list[Tensor]:
-    return [compute_copy_head(*inputs)]
+def _plain_copy_head(logits: Tensor, targets: Tensor, *others: Tensor) -> list[Tensor]:
+    return [cross_entropy(compute_copy_head(logits, *others), targets)]
 
 
 if __name__ == "__main__":

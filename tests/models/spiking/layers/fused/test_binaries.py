@@ -36,7 +36,7 @@ def list_kernel_names() -> set[str]:
         f"{path.stem}.{node.name}"
         for path in (ROOT / "src/spikemesh/models/spiking/layers/fused/kernels").glob("*.py")
         for node in ast.parse(path.read_text()).body
-        if isinstance(node, ast.FunctionDef) and "kernel" in map(ast.unparse, node.decorator_list)
+        if isinstance(node, ast.FunctionDef) and any(ast.unparse(d).startswith("kernel(") for d in node.decorator_list)
     }
 
 
@@ -58,8 +58,8 @@ def record_step(config: ModelConfig, dtype: torch.dtype, batch_size: int, length
     launches: list[Launch] = []
     with intercept_launches(launches.append):
         tokens = torch.zeros(batch_size, length, dtype=torch.int64, device="meta")
-        logits, _ = FusedModel(model, dtype)(tokens, model.initial_state(batch_size))
-        logits.sum().backward()
+        nats, _ = FusedModel(model, dtype).compute_nats(tokens, tokens, model.initial_state(batch_size))
+        nats.sum().backward()
     return launches
 
 

@@ -9,10 +9,11 @@ import torch
 
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.tokenizer import END_OF_TEXT
+from spikemesh.lm.train.losses import cross_entropy
 from spikemesh.models.spiking.layers.copy_head import compute_copy_head
 from spikemesh.models.spiking.layers.functional import list_lif_cases
 from spikemesh.models.spiking.layers.fused.check import Case, draw, find_problem, run_both_passes
-from spikemesh.models.spiking.layers.fused.copy_head import fused_copy_head
+from spikemesh.models.spiking.layers.fused.loss import fused_loss
 from spikemesh.models.spiking.layers.fused.neurons import fused_lif
 from spikemesh.models.spiking.layers.fused.recurrence import fused_recurrence
 from spikemesh.models.spiking.model.fused_check import Shape
@@ -87,9 +88,9 @@ def test_copy_head_matches_the_plain_one_where_documents_end(num_tokens: int) ->
     choices = torch.tensor([7, 7, 7, 40_000, 40_000, END_OF_TEXT])  # One ID does not fit a signed 16-bit number.
     tokens = choices[torch.randint(len(choices), (num_tokens, 2), generator=torch.Generator().manual_seed(1))]
     factors = random(4).exp(), random(min(num_tokens, 12)).exp(), torch.tensor([0.75]), torch.tensor([0.5])
-    inputs = random(6, 2, 40_001), tokens, *factors
-    actual = run_both_passes(lambda *x: [fused_copy_head(*x)], inputs)
-    expected = run_both_passes(lambda *x: [compute_copy_head(*x)], inputs)
+    inputs = random(6, 2, 40_001), tokens[:6], tokens, *factors
+    actual = run_both_passes(lambda *x: [fused_loss(*x)], inputs)
+    expected = run_both_passes(lambda x, targets, *rest: [cross_entropy(compute_copy_head(x, *rest), targets)], inputs)
     torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-4)
 
 

@@ -11,13 +11,12 @@ import torch
 
 from spikemesh.models.spiking.layers.functional import list_lif_cases
 from spikemesh.models.spiking.layers.fused.check import Case, run_both_passes
-from spikemesh.models.spiking.layers.fused.kernels import neurons
+from spikemesh.models.spiking.layers.fused.neurons import GROUP_SIZE
 from spikemesh.models.spiking.model.fused_check import DEFAULT_SHAPE, Shape, iter_cases
 from tests.support.ptx import Access, Instruction, emulate
 
 pytestmark = pytest.mark.long
 
-GROUP_SIZE = neurons.GROUP_SIZE.value
 SECTOR_BYTES = 32
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from torch import Tensor
 
 from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.layers import functional
-from spikemesh.models.spiking.layers.fused import check, trial
+from spikemesh.models.spiking.layers.fused import check, passed_trials, trial
 from spikemesh.models.spiking.layers.fused.check import Case, run_both_passes
 from spikemesh.models.spiking.layers.fused.trial import FusedOp
 from spikemesh.models.spiking.model import ModelConfig, fused_check
@@ -114,6 +115,38 @@ def test_each_fault_costs_only_its_operation_and_prints_nothing(
     for _ in range(2):
         assert not functional._has_gpu_kernel(currents, torch.ones(1))
     assert len(caplog.messages) == 1
+
+
+def test_passes_are_remembered_until_the_driver_or_the_code_changes(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    source = tmp_path / "sources" / "kernel.py"
+    source.parent.mkdir()
+    source.write_text("1")
+    monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path / "cache"))
+    monkeypatch.setattr(passed_trials, "SOURCES", source.parent)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(uuid="card"))
+    tried = []
+
+    def run_child(command: list[str], **_: object) -> SimpleNamespace:
+        names = command[len(trial.CHILD_COMMAND) + 2 :]
+        tried.append(names)
+        lines = [json.dumps({"problem": "no compiler" if name == FusedOp.LIF else None}) for name in names]
+        return SimpleNamespace(returncode=0, stdout="\n".join(lines))
+
+    def start_node() -> None:
+        trial._run_trial.cache_clear()
+        assert trial.find_broken_ops(GPU, torch.float16) == {FusedOp.LIF: "no compiler"}
+
+    monkeypatch.setattr(trial, "subprocess", SimpleNamespace(run=run_child, DEVNULL=None))
+    start_node()
+    start_node()
+    monkeypatch.setattr(passed_trials, "read_driver_version", lambda: "999.9")
+    start_node()
+    source.write_text("2")
+    start_node()
+    assert tried == [list(FusedOp), [FusedOp.LIF], list(FusedOp), list(FusedOp)]
 
 
 def test_out_of_memory_is_not_blamed_on_a_kernel(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -42,3 +42,8 @@ def run_kernel(name: str, grid: tuple[int, ...], arguments: Mapping[str, object]
 def count_blocks(size: int, block_size: int) -> int:
     """Return how many blocks cover `size` elements."""
     return (size + block_size - 1) // block_size
+
+
+def find_alignment(row_size: int) -> int:
+    """Return how many elements of a row a thread accesses at once. With 8, float32 would need another layout."""
+    return 1 if row_size % 4 else 4

@@ -29,9 +29,12 @@ from spikemesh.models.spiking.layers.fused.launch import count_blocks, launch
 
 MAX_TAPS = 4
 """The longest convolution that the kernel keeps in registers."""
-NUM_WARPS = 8
+NUM_WARPS = 2
+"""Small programs spread the few lanes of a small micro-batch over all of a GPU's multiprocessors."""
 BLOCK_SIZE = 32 * NUM_WARPS
 """Lanes per program. That is one per thread, which leaves the registers for the tokens that it loads in advance."""
+GROUP_SIZE = 8
+"""The tokens that a lane loads at once. In a batch of 8, their 16-bit values fill a cache line of 128 bytes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -144,12 +147,12 @@ class _Population(torch.autograd.Function):
         is_gated: bool,
     ) -> tuple[Tensor | None, ...]:
         num_neurons = len(v0)
-        gate = x[num_neurons:] if is_gated else None
-        currents = norm.add_and_measure(x[:num_neurons], gate, branch, normalize=neurons.normalize)
+        currents = norm.add_and_measure(x, branch, is_gated=is_gated, normalize=neurons.normalize)
+        values = currents.x[:num_neurons]
         past = _make_contiguous(past)
         v0 = v0.contiguous()
         # Save potential - threshold. In 16 bits, the potential itself would be too coarse near the threshold.
-        excess = torch.empty_like(currents.x, dtype=events.dtype)
+        excess = torch.empty_like(values, dtype=events.dtype)
         last_past = None if past is None else torch.empty_like(past)
         last_v = torch.empty_like(v0)
         event_counts = torch.empty_like(v0)
@@ -157,8 +160,8 @@ class _Population(torch.autograd.Function):
         _launch_lanes(
             "neurons.forward",
             excess,
-            x=currents.x,
-            gate=gate,
+            x=values,
+            gate=x[num_neurons:] if is_gated else None,
             scale=currents.scale,
             taps=_make_contiguous(taps),
             past=past,
@@ -175,11 +178,12 @@ class _Population(torch.autograd.Function):
             max_event=float(neurons.max_event),
         )
         needs_currents = neurons.normalize or is_gated or branch is not None
-        saved_currents = currents if needs_currents else (None, None, None)
+        saved_currents = (currents.x, currents.scale) if needs_currents else (None, None)
         ctx.save_for_backward(*saved_currents, taps, past, beta, threshold, v0, excess)
         ctx.mark_dirty(events)
         ctx.mark_non_differentiable(event_counts)
         ctx.neurons = neurons
+        ctx.is_gated = is_gated
         return events, None if branch is None else currents.x, last_past, last_v, event_counts
 
     @staticmethod
@@ -187,7 +191,7 @@ class _Population(torch.autograd.Function):
     def backward(
         ctx: Any, grad_events: Tensor, grad_stream: Tensor | None, grad_last_past: Tensor | None, grad_v: Tensor, _: Any
     ) -> tuple[Tensor | None, ...]:
-        x, gate, scale, taps, past, beta, threshold, v0, excess = ctx.saved_tensors
+        x, scale, taps, past, beta, threshold, v0, excess = ctx.saved_tensors
         neurons = ctx.neurons
         grad_events = _match_strides(grad_events, excess)
         grad_normed = torch.empty_like(excess)
@@ -219,7 +223,7 @@ class _Population(torch.autograd.Function):
             height=neurons.surrogate_slope / 2,
             span=(neurons.max_event - 1) * unit,
         )
-        currents = norm.Currents(x, gate, scale)
+        currents = norm.Currents(x, scale, ctx.is_gated)
         grad_stream = _make_contiguous(grad_stream)
         grad_x, grad_branch = norm.backward(currents, grad_normed, grad_stream, normalize=neurons.normalize)
         grads = lane_grads.sum(2)
@@ -244,6 +248,7 @@ def _launch_lanes(name: str, excess: Tensor, **arguments: Any) -> None:
         batch_size=batch_size,
         num_lanes=num_lanes,
         block_size=BLOCK_SIZE,
+        group_size=GROUP_SIZE,
         num_warps=NUM_WARPS,
     )
 

@@ -11,49 +11,35 @@ Shapes: G groups, I inputs, O outputs, L tokens (time), B batch, T = L * B.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 
-class Weight(NamedTuple):
-    """A matrix, prepared for all the products of one step.
+def project(events: Tensor, *matrices: Tensor, is_token_major: bool = False) -> tuple[Tensor, ...]:
+    """Multiply shuffled `events` [I, L, B] by each of the float32 `matrices` [G, I / G, O / G].
 
-    Attributes:
-        parameter: The float32 blocks [G, I / G, O / G], which receive the gradient.
-        blocks: Their copy in the dtype of the events.
-        is_token_major: Whether the product is [G, T, O / G] instead of [O, L, B].
+    The products have the dtype of the events. They are [O, L, B], or [G, T, O / G] if `is_token_major`.
     """
-
-    parameter: Tensor
-    blocks: Tensor
-    is_token_major: bool
-
-
-def cast_weight(parameter: Tensor, dtype: torch.dtype, *, is_token_major: bool = False) -> Weight:
-    return Weight(parameter, parameter.detach().to(dtype), is_token_major)
-
-
-def project(events: Tensor, *weights: Weight) -> tuple[Tensor, ...]:
-    """Multiply shuffled `events` [I, L, B] by each of the matrices."""
-    products: tuple[Tensor, ...] = _Project.apply(events, weights, *(weight.parameter for weight in weights))  # type: ignore[no-untyped-call]
+    products: tuple[Tensor, ...] = _Project.apply(events, is_token_major, *matrices)  # type: ignore[no-untyped-call]
     return products
 
 
 class _Project(torch.autograd.Function):
     """The matrices share one function, so that cuBLAS can add up the gradients of their input in place.
 
-    The parameters are passed a second time, as arguments of their own, so that autograd gives them their gradients.
+    Their 16-bit copies are saved like activations. With checkpointing, those of only one block thus exist at a time.
     """
 
     @staticmethod
-    def forward(ctx: Any, events: Tensor, weights: tuple[Weight, ...], *_parameters: Tensor) -> tuple[Tensor, ...]:
-        ctx.save_for_backward(events)
-        ctx.weights = weights
+    def forward(ctx: Any, events: Tensor, is_token_major: bool, *parameters: Tensor) -> tuple[Tensor, ...]:
+        matrices = [parameter.to(events.dtype) for parameter in parameters]
+        ctx.save_for_backward(events, *matrices)
+        ctx.is_token_major = is_token_major
         products = []
-        for _, blocks, is_token_major in weights:
+        for blocks in matrices:
             groups = _split_groups(events, len(blocks))
             if is_token_major:
                 products.append(torch.bmm(groups.mT, blocks))
@@ -66,13 +52,13 @@ class _Project(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        (events,) = ctx.saved_tensors
+        events, *matrices = ctx.saved_tensors
         grad_events = torch.empty_like(events) if ctx.needs_input_grad[0] else None
         grad_parameters = []
-        for index, (parameter, blocks, is_token_major) in enumerate(ctx.weights):
+        for index, blocks in enumerate(matrices):
             num_groups = len(blocks)
-            grad = grads[index].mT if is_token_major else _split_groups(grads[index].contiguous(), num_groups)
-            grad_parameters.append(torch.bmm(_split_groups(events, num_groups), grad.mT).to(parameter.dtype))
+            grad = grads[index].mT if ctx.is_token_major else _split_groups(grads[index].contiguous(), num_groups)
+            grad_parameters.append(torch.bmm(_split_groups(events, num_groups), grad.mT).float())
             if grad_events is None:
                 continue
             if index == 0:

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from spikemesh.models.spiking.layers.fused.launch import count_blocks, launch
-from spikemesh.models.spiking.layers.fused.neurons import BLOCK_SIZE, NUM_WARPS
+from spikemesh.models.spiking.layers.fused.neurons import BLOCK_SIZE, GROUP_SIZE, NUM_WARPS
 
 
 def fused_recurrence(inputs: Tensor, bias: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
@@ -75,5 +75,6 @@ def _launch_lanes(name: str, inputs: Tensor, **tensors: Tensor) -> None:
         batch_size=batch_size,
         num_lanes=num_lanes,
         block_size=BLOCK_SIZE,
+        group_size=GROUP_SIZE,
         num_warps=NUM_WARPS,
     )

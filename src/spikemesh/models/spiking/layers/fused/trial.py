@@ -18,6 +18,7 @@ from functools import cache
 import torch
 
 from spikemesh.models.spiking.layers.fused.check import Case, find_problem
+from spikemesh.models.spiking.layers.fused.passed_trials import PassedTrials
 
 CHILD_COMMAND = (sys.executable, "-P", "-m", "spikemesh.models.spiking.model.fused_check")
 """That module has the cases, and passes them to `run_child`."""
@@ -38,7 +39,7 @@ class FusedOp(StrEnum):
 def find_broken_ops(device: torch.device, dtype: torch.dtype) -> Mapping[FusedOp, str]:
     """Return the operations that fail on a GPU, each with its reason in one line. Other devices are not tried.
 
-    The first call for each GPU and dtype takes some seconds, and longer if Triton has not cached the kernels.
+    The first call for each GPU and dtype takes up to a minute, unless an earlier process has found no fault.
 
     Raises:
         torch.OutOfMemoryError: The GPU had no memory left for the trial. The next call repeats it.
@@ -51,7 +52,8 @@ def find_broken_ops(device: torch.device, dtype: torch.dtype) -> Mapping[FusedOp
 
 @cache
 def _run_trial(device: str, dtype: torch.dtype) -> Mapping[FusedOp, str]:
-    ops = list(FusedOp)
+    passed = PassedTrials(device, dtype)
+    ops = [op for op in FusedOp if op.name not in passed]
     problems: list[str | None] = []
     while untried := ops[len(problems) :]:
         command = [*CHILD_COMMAND, device, str(dtype).removeprefix("torch."), *untried]
@@ -63,7 +65,13 @@ def _run_trial(device: str, dtype: torch.dtype) -> Mapping[FusedOp, str]:
         if len(problems) < len(ops):  # The next operation has ended the child. A new one tries the rest.
             last_line = child.stderr.strip().rpartition("\n")[2]
             problems.append(f"its trial crashed with status {child.returncode}: {last_line:.200}")
-    return {op: problem for op, problem in zip(ops, problems, strict=True) if problem is not None}
+    broken = {}
+    for op, problem in zip(ops, problems, strict=True):
+        if problem is None:
+            passed.add(op.name)
+        else:
+            broken[op] = problem
+    return broken
 
 
 def run_child(make_cases: Callable[[torch.dtype], Iterable[Case]], arguments: Sequence[str]) -> None:

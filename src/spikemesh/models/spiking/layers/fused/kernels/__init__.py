@@ -7,18 +7,25 @@ run-time arguments have none. An argument that is None removes the code that use
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import triton
 
 
-def kernel(function: Callable[..., None]) -> Any:
-    """Compile a kernel that is the same for all sizes and addresses.
+def kernel(*, aligned: Collection[str] = ()) -> Callable[[Callable[..., None]], Any]:
+    """Return a decorator for a kernel that is the same for all sizes and addresses.
 
     By default, Triton compiles separate versions for sizes of 1 and for multiples of 16. The start-up comparison with
     torch would not cover those.
+
+    Args:
+        aligned: The tensors that start where their allocation does. A thread can access 16 of their bytes at once.
     """
-    parameters = inspect.signature(function).parameters.values()
-    names = [parameter.name for parameter in parameters if parameter.annotation is parameter.empty]
-    return triton.jit(function, do_not_specialize=names)
+
+    def decorate(function: Callable[..., None]) -> Any:
+        parameters = inspect.signature(function).parameters.values()
+        names = [parameter.name for parameter in parameters if parameter.annotation is parameter.empty]
+        return triton.jit(function, do_not_specialize=[name for name in names if name not in aligned])
+
+    return decorate

@@ -9,10 +9,9 @@ A *lane* is one neuron in one batch row. It walks through time with its state in
 Neuron n stores its events in row `destination[n]`, which shuffles them for the next matrix. The convolution is causal
 and has four taps. In it, a name that ends in k refers to a distance of k tokens.
 
-One token of a neuron is only B numbers in memory, and the next token follows them. A lane therefore loads a *group* of
-tokens before it computes the first, so that it waits for the memory once and uses all that arrives. The test whether a
-token exists allows any number of steps. As a branch, it also keeps the assembler from moving arithmetic in between the
-loads, where it would wait for the first of them before the last has started.
+A layer has too few lanes to hide the memory's latency by switching between them. A lane therefore requests the next
+*group* of tokens before it computes the current one. It takes whole groups first, and then the remaining tokens one by
+one. A group has no branch, so the arithmetic of its tokens overlaps.
 
 Shapes, for N neurons, L steps and a batch of B: `x`, `gate`, `events` and `excess` are [N, L, B] with the given
 strides. `scale`, the factor of the RMS norm, is [L, B]. `taps` is [N, 4], and `past`, the convolution's earlier inputs,
@@ -24,9 +23,6 @@ import triton.language as tl
 
 from spikemesh.models.spiking.layers.fused.kernels import kernel
 from spikemesh.models.spiking.layers.fused.kernels.norm import apply_gate
-
-GROUP_SIZE = tl.constexpr(8)
-"""Tokens per group. In a batch of 8, their 16-bit values fill a cache line of 128 bytes."""
 
 
 @triton.jit
@@ -40,12 +36,20 @@ def locate_lanes(batch_size, num_lanes, block_size: tl.constexpr):
 
 
 @triton.jit
-def load_group(pointer, stride, num_left, group_size: tl.constexpr):
-    """Return a tuple with the values of the next `group_size` tokens, of which only the first `num_left` exist."""
+def load_group(pointer, stride, num_left, size: tl.constexpr):
+    """Request the values of the next `size` tokens as a tuple, unless fewer than that are left."""
     values = ()
-    for step in tl.static_range(group_size):
-        values += (tl.load(pointer, mask=step < num_left),)  # type: ignore[assignment]
-        pointer += stride
+    for step in tl.static_range(size):
+        values += (tl.load(pointer + step * stride, mask=num_left >= size),)  # type: ignore[assignment]
+    return values
+
+
+@triton.jit
+def receive_group(requested, size: tl.constexpr):
+    """Convert a result of `load_group` to float32. This is where the lane waits for the memory."""
+    values = ()
+    for step in tl.static_range(size):
+        values += (requested[step].to(tl.float32),)  # type: ignore[assignment]
     return values
 
 
@@ -74,7 +78,7 @@ def _store_past(past, x1, x2, x3, num_lanes, mask):
     tl.store(past + 2 * num_lanes, x1, mask=mask)
 
 
-@kernel
+@kernel()
 def forward(
     x,
     gate,
@@ -99,6 +103,7 @@ def forward(
     batch_size,
     num_lanes,
     block_size: tl.constexpr,
+    group_size: tl.constexpr,
 ):
     """Run the neurons. `excess` receives the potential minus the threshold, for the backward pass."""
     lane, neuron, row, mask = locate_lanes(batch_size, num_lanes, block_size)
@@ -109,21 +114,36 @@ def forward(
         tap0, tap1, tap2, tap3 = _load_taps(taps, neuron)
         x1, x2, x3 = _load_past(past + lane, num_lanes)
     count = tl.zeros((block_size,), tl.float32)
-    offsets = neuron * neuron_stride + row
-    excess += offsets
+    x += neuron * neuron_stride + row
+    if gate is not None:
+        gate += neuron * neuron_stride + row
+    excess += neuron * neuron_stride + row
     events += tl.load(destination + neuron) * neuron_stride + row
+    scale += row
 
-    for num_done in range(0, num_steps, GROUP_SIZE):
-        num_left = num_steps - num_done
-        group_x = load_group(x + offsets, step_stride, num_left, GROUP_SIZE)
-        group_scale = load_group(scale + num_done * batch_size + row, batch_size, num_left, GROUP_SIZE)
+    num_left = num_steps
+    for size in tl.static_range(group_size, 0, 1 - group_size):  # `group_size`, and then 1
+        next_x = load_group(x, step_stride, num_left, size)
+        next_scale = load_group(scale, batch_size, num_left, size)
         if gate is not None:
-            group_gate = load_group(gate + offsets, step_stride, num_left, GROUP_SIZE)
-        for step in tl.static_range(GROUP_SIZE):
-            if step < num_left:
-                current = group_x[step].to(tl.float32)
+            next_gate = load_group(gate, step_stride, num_left, size)
+        for _ in range(num_left // size):
+            num_left -= size
+            group_x = receive_group(next_x, size)
+            group_scale = next_scale
+            x += size * step_stride
+            scale += size * batch_size
+            if gate is not None:
+                group_gate = receive_group(next_gate, size)
+                gate += size * step_stride
+                next_gate = load_group(gate, step_stride, num_left, size)
+            next_x = load_group(x, step_stride, num_left, size)
+            next_scale = load_group(scale, batch_size, num_left, size)
+
+            for step in tl.static_range(size):
+                current = group_x[step]
                 if gate is not None:
-                    current = apply_gate(current, group_gate[step].to(tl.float32))
+                    current = apply_gate(current, group_gate[step])
                 current *= group_scale[step]
                 if taps is not None:
                     x0 = current
@@ -134,13 +154,12 @@ def forward(
                 v = tl.fma(decay, v, current)
                 fires = v >= theta
                 level = tl.minimum(tl.floor((v - theta) * inverse_unit) + 1.0, max_event)
-                tl.store(events, tl.where(fires, level * unit, 0.0), mask=mask)
-                tl.store(excess, v - theta, mask=mask)
+                tl.store(events + step * step_stride, tl.where(fires, level * unit, 0.0), mask=mask)
+                tl.store(excess + step * step_stride, v - theta, mask=mask)
                 count += tl.where(fires, 1.0, 0.0)
                 v = tl.where(fires, 0.0, v)
-                events += step_stride
-                excess += step_stride
-        offsets += GROUP_SIZE * tl.cast(step_stride, tl.int64)
+            events += size * step_stride
+            excess += size * step_stride
 
     tl.store(last_v + lane, v, mask=mask)
     tl.store(event_counts + lane, count, mask=mask)
@@ -148,7 +167,7 @@ def forward(
         _store_past(last_past + lane, x1, x2, x3, num_lanes, mask)
 
 
-@kernel
+@kernel()
 def backward(
     x,
     scale,
@@ -177,6 +196,7 @@ def backward(
     batch_size,
     num_lanes,
     block_size: tl.constexpr,
+    group_size: tl.constexpr,
 ):
     """Walk back through time, and compute the gradient of the gated and scaled currents.
 
@@ -201,36 +221,50 @@ def backward(
         sum_tap1 = tl.zeros((block_size,), tl.float32)
         sum_tap2 = tl.zeros((block_size,), tl.float32)
         sum_tap3 = tl.zeros((block_size,), tl.float32)
-        scales = scale + row + (num_steps - 1) * batch_size
     last = row + (num_steps - 1) * tl.cast(step_stride, tl.int64)
-    offsets = neuron * neuron_stride + last
-    shuffled_offsets = tl.load(destination + neuron) * neuron_stride + last
-    # The convolution doubles the loads per token. A whole group of them would take too many registers.
-    group_size: tl.constexpr = GROUP_SIZE if taps is None else GROUP_SIZE // 2
+    excess += neuron * neuron_stride + last
+    grad_normed += neuron * neuron_stride + last
+    grad_events += tl.load(destination + neuron) * neuron_stride + last
+    if taps is not None:
+        x += neuron * neuron_stride + last
+        scale += row + (num_steps - 1) * batch_size
 
-    for num_done in range(0, num_steps, group_size):
-        num_left = num_steps - num_done
-        group_excess = load_group(excess + offsets, -step_stride, num_left, group_size)
-        group_grad = load_group(grad_events + shuffled_offsets, -step_stride, num_left, group_size)
-        shuffled_offsets -= group_size * tl.cast(step_stride, tl.int64)
+    num_left = num_steps
+    for size in tl.static_range(group_size, 0, 1 - group_size):
+        next_excess = load_group(excess, -step_stride, num_left, size)
+        next_grad = load_group(grad_events, -step_stride, num_left, size)
         if taps is not None:
-            group_x = load_group(x + offsets, -step_stride, num_left, group_size)
-            group_scale = load_group(scales, -batch_size, num_left, group_size)
-            scales -= group_size * batch_size
-        for step in tl.static_range(group_size):
-            if step < num_left:
-                above = group_excess[step].to(tl.float32)
+            next_x = load_group(x, -step_stride, num_left, size)
+            next_scale = load_group(scale, -batch_size, num_left, size)
+        for _ in range(num_left // size):
+            num_left -= size
+            group_excess = receive_group(next_excess, size)
+            group_grad = receive_group(next_grad, size)
+            excess -= size * step_stride
+            grad_events -= size * step_stride
+            if taps is not None:
+                group_x = next_x
+                group_scale = next_scale
+                x -= size * step_stride
+                scale -= size * batch_size
+                next_x = load_group(x, -step_stride, num_left, size)
+                next_scale = load_group(scale, -batch_size, num_left, size)
+            next_excess = load_group(excess, -step_stride, num_left, size)
+            next_grad = load_group(grad_events, -step_stride, num_left, size)
+
+            for step in tl.static_range(size):
+                above = group_excess[step]
                 fires = above >= 0.0
                 distance = slope * (above - tl.minimum(tl.maximum(above, 0.0), span))
-                grad0 = group_grad[step].to(tl.float32) * (height / (1.0 + distance * distance))
+                grad0 = group_grad[step] * (height / (1.0 + distance * distance))
                 sum_threshold -= grad0
                 grad0 += tl.where(fires, 0.0, grad_v)
                 sum_beta += grad1 * tl.where(fires, 0.0, above + theta)
                 grad_v = decay * grad0
                 if taps is None:
-                    tl.store(grad_normed + offsets, grad0, mask=mask)
+                    tl.store(grad_normed - step * step_stride, grad0, mask=mask)
                 else:
-                    tl.store(grad_normed + offsets, grad_x1 + tap0 * grad0, mask=mask)
+                    tl.store(grad_normed - step * step_stride, grad_x1 + tap0 * grad0, mask=mask)
                     grad_x1 = grad_x2 + tap1 * grad0
                     grad_x2 = grad_x3 + tap2 * grad0
                     grad_x3 = tap3 * grad0
@@ -242,7 +276,7 @@ def backward(
                     grad3 = grad2
                     grad2 = grad1
                 grad1 = grad0
-                offsets -= step_stride
+            grad_normed -= size * step_stride
 
     sum_beta += grad1 * tl.load(v0 + lane)
     tl.store(grad_v0 + lane, grad_v, mask=mask)
