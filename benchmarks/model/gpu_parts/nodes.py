@@ -116,7 +116,8 @@ def finish(report: Report, part: str, run: CardRun, first_loss_bpb: float, round
         report.record(f"{part}.validation", point.bits_per_byte, "bits per byte", note=note)
     report.record(f"{part}.first_loss", first_loss_bpb, "bits per byte", note="on held-out Python sources")
     note = "of the merged model, which must be a hundredth lower"
-    report.at_most(f"{part}.loss", run.measure_loss(), "bits per byte", target=0.99 * first_loss_bpb, note=note)
+    target = round(0.99 * first_loss_bpb, 3)
+    report.at_most(f"{part}.loss", run.measure_loss(), "bits per byte", target=target, note=note)
 
 
 class BareStep:
