@@ -218,7 +218,7 @@ def test_less_memory_gives_slower_plans_and_adafactor_comes_last(monkeypatch: py
         assert plan.adafactor == (max_bytes < adamw_bytes)
         assert plan.micro_batch == 1 or not plan.checkpointing, "halving the micro-batch is faster"
         assert choose(FAMILY, max_bytes, micro_batch=4).adafactor == plan.adafactor
-    assert choose(FAMILY, least_bytes) == smallest
+    assert choose(FAMILY, least_bytes) == replace(smallest, compiled=True)
     with pytest.raises(InsufficientMemory):
         choose(FAMILY, least_bytes - 1)
 

@@ -94,7 +94,8 @@ def _estimate_fused_sequence_bytes(config: ModelConfig, length: int, value_bytes
     logit_bytes = 4 + 2 * value_bytes if config.copy_length else LOSS_BYTES_PER_LOGIT
     in_head = head_neurons + logit_bytes * config.vocab_size
     in_block = stream + currents + value_bytes * config.num_hidden + (block if checkpointing else 0)
-    return length * (saved + max(in_head, in_block)) + 2 * _count_sequence_state_bytes(config)
+    # The state exists before the first token, in the kernels' order, after the last token, and as a gradient.
+    return length * (saved + max(in_head, in_block)) + 4 * _count_sequence_state_bytes(config)
 
 
 def _estimate_sequence_bytes(
