@@ -229,6 +229,11 @@ class DevicePlan:
     compiled: bool = False
     allows_mirror: bool = True
 
+    @property
+    def has_half_products(self) -> bool:
+        """Whether Muon multiplies in float16, which only a GPU does faster."""
+        return self.device in (*GPU_DEVICES, "meta") and self.precision != "fp32"
+
     def shrink(self, *, loops_over_time: bool = True) -> DevicePlan | None:
         """Return the next plan to try if this one does not fit in memory, or None if this is the smallest.
 

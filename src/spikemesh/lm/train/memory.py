@@ -169,8 +169,9 @@ def estimate_muon_temporary_bytes(family: Family, train_config: TrainConfig, pla
     for shape, count in Counter(_list_muon_shapes(family, train_config)).items():
         num_matrices = min(count, count_stacked(shape, on_cpu=plan.device == "cpu")) * math.prod(shape[:-2])
         short_side, long_side = sorted(shape[-2:])
-        # Three float32 copies of each matrix, and five of its Gram matrix.
-        sizes.append(num_matrices * short_side * (12 * long_side + 20 * short_side))
+        # The gradient, the momentum and its 16-bit copy, and then three copies of the Gram matrix, or five in float32.
+        row_bytes = 10 * long_side + 6 * short_side if plan.has_half_products else 12 * long_side + 20 * short_side
+        sizes.append(num_matrices * short_side * row_bytes)
     return max(sizes, default=0)
 
 

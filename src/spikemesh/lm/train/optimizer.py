@@ -19,7 +19,7 @@ from torch.optim import Adafactor, AdamW, Optimizer
 from spikemesh.diloco.outer.optimizer import State, check_state
 from spikemesh.diloco.staging import download
 from spikemesh.errors import InvalidData, ModelMismatch
-from spikemesh.lm.train.config import GPU_DEVICES, DevicePlan, ParamGroup, TrainConfig
+from spikemesh.lm.train.config import DevicePlan, ParamGroup, TrainConfig
 from spikemesh.lm.train.muon import Muon
 from spikemesh.swarm.codec import LazyTensor, Tensors
 
@@ -53,7 +53,7 @@ def make_default_optimizers(groups: list[dict[str, Any]], train: TrainConfig, pl
     """
     optimizers: list[Optimizer] = []
     if train.optimizer == "muon" and (matrices := [group for group in groups if group["allows_muon"]]):
-        half = plan.device in (*GPU_DEVICES, "meta") and plan.precision != "fp32"
+        half = plan.has_half_products
         optimizers.append(Muon(matrices, momentum=train.beta1, step_rms=train.muon_step_rms, half=half))
         groups = [group for group in groups if not group["allows_muon"]]
     if groups and plan.adafactor:
