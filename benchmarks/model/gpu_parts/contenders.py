@@ -56,6 +56,8 @@ class Ours:
     def step(self, batch: TokenBatch, lr: float) -> None:
         resets = torch.from_numpy(batch.resets) if self.train.tbptt_sequences > 1 else None
         self.metrics = dict(self.stepper.run(Batch(torch.from_numpy(batch.tokens), resets), lr).metrics)
+        if self.model.loss_scale.num_failures:
+            raise RuntimeError("the gradient is not finite, so the step has skipped its optimizer")
 
     def compute_nats(self, sequences: Tokens) -> float:
         return float(self.model.compute_nats(sequences).sum(dtype=float))

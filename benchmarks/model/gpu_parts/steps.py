@@ -184,8 +184,8 @@ def measure_deep(report: Report) -> None:
 
 def measure_cards(report: Report) -> None:
     for name, card_gb in CARDS_GB.items():
-        _measure_card(report, name, card_gb)
         room.release_memory(DEVICE)
+        _measure_card(report, name, card_gb)
 
 
 def _measure_card(report: Report, name: str, card_gb: int) -> None:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 from torch import Tensor, nn
+from torch._dynamo.exc import FailOnRecompileLimitHit
 
 from spikemesh.lm.family import Family, FamilyConfig
 from spikemesh.lm.train import DevicePlan, compiling, losses
@@ -88,9 +90,10 @@ def test_other_work_that_lacks_memory_gets_that_of_the_graph_first() -> None:
     assert replayed.model.plan.micro_batch == PLAN.micro_batch
 
 
-def test_micro_batches_of_two_sizes_run_eagerly(captures: list[object]) -> None:
+def test_a_shorter_last_micro_batch_runs_eagerly_beside_the_graph(captures: list[object]) -> None:
     eager, replayed = make_steps(replace(PLAN, micro_batch=3), [])
-    assert replayed.run(draw_batch(0), 0.01) == eager.run(draw_batch(0), 0.01) and not captures
+    assert replayed.run(draw_batch(0), 0.01) == eager.run(draw_batch(0), 0.01) and len(captures) == 1
+    torch.testing.assert_close(replayed.model.module.state_dict(), eager.model.module.state_dict())
 
 
 class Block(nn.Module):
@@ -98,8 +101,10 @@ class Block(nn.Module):
         super().__init__()
         self.num_loops = num_loops
         self.layers = nn.Sequential(nn.Linear(8, 8), nn.Dropout(0.5))
+        self.num_passes = nn.Buffer(torch.zeros(()))
 
     def forward(self, x: Tensor) -> Tensor:
+        self.num_passes.add_(1)
         for _ in range(self.num_loops):
             x = x + self.layers(x).tanh() / self.num_loops
         return x
@@ -140,6 +145,18 @@ def test_equal_blocks_are_compiled_once_and_draw_the_same_dropout(
     model, notices = train_compiled(1, checkpointing=checkpointing)
     assert model.plan.compiled and not notices
     assert len(graphs) == 2, "one for the blocks, and one for the loss"
+
+
+def test_the_trial_leaves_no_trace_and_a_later_failure_of_the_compiler_costs_no_step(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    use_compiler(monkeypatch, lambda function: function)
+    model, notices = train_compiled(1)
+    assert model.module[1].num_passes == 2, "one for each micro-batch"
+
+    use_compiler(monkeypatch, lambda _: Mock(side_effect=FailOnRecompileLimitHit("too many versions")))
+    _, norm = model.backward(Batch(draw_batch(1).tokens))
+    assert norm > 0 and model.plan == PLAN and len(notices) == 1
 
 
 def crash(*_: object, **__: object) -> None:

@@ -115,6 +115,19 @@ def _rewind(block: nn.Module, before: Attributes) -> Iterator[None]:
             _restore_attributes(current)
 
 
+@contextmanager
+def keeping_state(module: nn.Module) -> Iterator[None]:
+    """Undo what the module does to its attributes and its buffers within this context."""
+    attributes = _copy_attributes(module)
+    buffers = {values: values.clone() for values in module.buffers()}
+    try:
+        yield
+    finally:
+        _restore_attributes(attributes)
+        for values, saved in buffers.items():
+            values.detach().copy_(saved)
+
+
 def _copy_attributes(block: nn.Module) -> Attributes:
     dictionaries = []
     for layer in block.modules():

@@ -20,6 +20,8 @@ from spikemesh.lm.train.failures import ShortcutFailed
 
 MAX_BLOCK_OPERATIONS = 1000
 """The compiler unrolls a Python loop over tokens, and needs minutes for each thousand operations."""
+MAX_VERSIONS = 32
+"""Each kind of block is compiled again for each plan, and whenever Python state that it reads has changed."""
 
 
 @cache
@@ -31,8 +33,17 @@ def compile_function(function: Callable[..., Any]) -> Callable[..., Any]:
 @contextmanager
 def compiled_blocks(module: nn.Module) -> Iterator[None]:
     """Within this context, the module's repeated blocks run compiled. A module without any is compiled as a whole."""
-    with wrap_blocks(find_blocks(module) or [module], compile_function(_run_block)):
+    # By default, torch would silently stop compiling after eight versions, and ignore hooks that are added later.
+    options = {"recompile_limit": MAX_VERSIONS, "fail_on_recompile_limit_hit": True, "skip_nnmodule_hook_guards": False}
+    with (
+        torch._dynamo.config.patch(options),
+        wrap_blocks(find_blocks(module) or [module], compile_function(_run_block)),
+    ):
         yield
+
+
+def is_compiler_error(error: Exception) -> bool:
+    return type(error).__module__.startswith(("torch._dynamo", "torch._inductor"))
 
 
 def _run_block(_block: nn.Module, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -28,11 +28,12 @@ class LossScale:
         self._is_fp16 = precision == "fp16"
         self.value = INITIAL_LOSS_SCALE if self._is_fp16 else 1.0
         self._steps_at_scale = 0
-        self._non_finite_steps = 0
+        self.num_failures = 0
+        """The latest batches in a row whose gradient was not finite at any scale."""
 
     def record_success(self, scale: float) -> None:
         """Note that a batch had a finite gradient at this scale."""
-        self._non_finite_steps = 0
+        self.num_failures = 0
         self._steps_at_scale = self._steps_at_scale + 1 if scale == self.value else 1
         self.value = scale
         if self._is_fp16 and self._steps_at_scale == LOSS_SCALE_GROWTH_STEPS:
@@ -41,8 +42,8 @@ class LossScale:
 
     def record_failure(self) -> None:
         """Note that no scale has helped. Raise `NonFiniteGradient` if that happens too often."""
-        self._non_finite_steps += 1
-        if self._non_finite_steps == MAX_NON_FINITE_STEPS:
+        self.num_failures += 1
+        if self.num_failures == MAX_NON_FINITE_STEPS:
             if self._is_fp16:
                 hint = "Train in full precision (--set precision=fp32)."
             else:
@@ -76,4 +77,4 @@ def describe_error(error: Exception) -> str:
     if isinstance(error, ShortcutFailed):
         return str(error)
     first_line = str(error).strip().partition("\n")[0]
-    return f"its trial raised {type(error).__name__}: {first_line:.200}"
+    return f"it raised {type(error).__name__}: {first_line:.200}"

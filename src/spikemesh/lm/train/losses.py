@@ -72,7 +72,9 @@ def cross_entropy(logits: Tensor, targets: Tensor, *, in_chunks: bool = False, i
         chunk_tokens = LOSS_CHUNK_LOGITS // logits.shape[2]
         logit_chunks = torch.split(logits.flatten(0, 1), chunk_tokens)
         chunks = zip(logit_chunks, torch.split(targets.flatten(), chunk_tokens), strict=True)
-        nats = torch.cat([checkpoint(compute, *chunk, use_reentrant=False) for chunk in chunks])
+        nats = torch.cat(
+            [checkpoint(compute, *chunk, use_reentrant=False, preserve_rng_state=False) for chunk in chunks]
+        )
     else:
         nats = compute(logits.flatten(0, 1), targets.flatten())
     nats = nats.view(targets.shape)

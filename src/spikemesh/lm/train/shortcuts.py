@@ -14,6 +14,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from spikemesh.lm.train.checkpointing import keeping_state
 from spikemesh.lm.train.compiling import refusing_long_blocks
 from spikemesh.lm.train.failures import ShortcutFailed
 from spikemesh.lm.train.gpu.replay import Replay
@@ -54,10 +55,11 @@ def try_replay(eager: Pass, inputs: Sequence[Tensor | None], module: nn.Module, 
 
 def try_compiling(eager: Pass, inputs: Sequence[Tensor | None], module: nn.Module) -> Pass:
     """Return `eager` with the option `is_compiled`, or raise."""
-    with refusing_long_blocks(module):
+    with keeping_state(module), refusing_long_blocks(module):
         expected = _summarize(eager, inputs, module)
     compiled = partial(eager, is_compiled=True)
-    _require_close(_summarize(compiled, inputs, module), expected, COMPILE_TOLERANCE)
+    with keeping_state(module):
+        _require_close(_summarize(compiled, inputs, module), expected, COMPILE_TOLERANCE)
     module.zero_grad()
     return compiled
 

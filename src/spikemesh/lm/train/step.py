@@ -12,7 +12,7 @@ from __future__ import annotations
 import gc
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -28,7 +28,7 @@ from spikemesh.errors import InsufficientMemory
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS, Batches
 from spikemesh.lm.family import Family
 from spikemesh.lm.tokenizer import Tokens
-from spikemesh.lm.train.compiling import compiled_blocks
+from spikemesh.lm.train.compiling import compiled_blocks, is_compiler_error
 from spikemesh.lm.train.config import GPU_DEVICES, DevicePlan, TrainConfig
 from spikemesh.lm.train.failures import MEMORY_HINT, LossScale, describe_error, explain_out_of_memory, is_out_of_memory
 from spikemesh.lm.train.gpu.replay import Replay
@@ -154,6 +154,7 @@ class DeviceModel:
 
     Attributes:
         headroom_bytes: The device's memory that a CUDA graph must leave for the work between two passes.
+        has_shortcut_failed: Whether later plans must do without a graph and without the compiler.
 
     Raises:
         InsufficientMemory: The module does not fit on the device. The methods raise this if no micro-batch does.
@@ -172,6 +173,7 @@ class DeviceModel:
         self.plan = plan
         self.loss_scale = LossScale(plan.precision)
         self.headroom_bytes = 0
+        self.has_shortcut_failed = False
         self._emit = emit
         self._shortcut: Pass | None = None
         self._shortcut_key: object = None
@@ -213,13 +215,15 @@ class DeviceModel:
         resets = None if batch.resets is None else self.upload(batch.resets)
         batch = batch._replace(tokens=self.upload(batch.tokens), resets=resets)
         scale_tensor = batch.tokens.new_full((), scale, dtype=torch.float32)  # A graph would freeze a number.
-        run = self._choose_pass(batch, scale_tensor)
+        eager = partial(self._run_pass, batch_size=batch_size, num_targets=batch.num_targets)
+        fastest = self._choose_pass(eager, batch, scale_tensor)
 
         loss = scale_tensor.new_zeros(())
         means: dict[str, Tensor] = {}
         carried: RecurrentState = []
         for start in range(0, batch_size, self.plan.micro_batch):
             rows = slice(start, start + self.plan.micro_batch)
+            run = eager if start and rows.stop > batch_size else fastest  # A shortcut is for one shape.
             result = run(scale_tensor, *batch.select_rows(rows).list_tensors())
             # A replay overwrites its previous result, so none of its tensors may be kept.
             loss = loss + result.loss
@@ -260,13 +264,10 @@ class DeviceModel:
         state = None if state is None or resets is None else [values.detach() for values in state]
         return BatchResult(loss.detach() * share, shares, state)
 
-    def _choose_pass(self, batch: Batch, scale: Tensor) -> Pass:
-        """Return the fastest way to run the batch's micro-batches that the plan allows, and that passes its trial."""
+    def _choose_pass(self, eager: Pass, batch: Batch, scale: Tensor) -> Pass:
+        """Return the fastest way to run the batch's first micro-batch that the plan allows, and that passes a trial."""
         plan = self.plan
-        batch_size = len(batch.tokens)
-        eager = partial(self._run_pass, batch_size=batch_size, num_targets=batch.num_targets)
-        has_one_shape = batch_size % min(plan.micro_batch, batch_size) == 0
-        if not (plan.compiled or (plan.replayed and has_one_shape)):
+        if not (plan.compiled or plan.replayed):
             self.release()
             return eager
 
@@ -274,29 +275,29 @@ class DeviceModel:
         inputs = [scale.sqrt(), *batch.select_rows(slice(plan.micro_batch)).list_tensors()]
         shapes = [None if values is None else values.shape for values in inputs]
         addresses = [values.data_ptr() for values in self.module.parameters()]
-        key = plan, batch_size, batch.num_targets, shapes, addresses
+        key = plan, len(batch.tokens), batch.num_targets, shapes, addresses
         if key != self._shortcut_key:
             self.release()
-            self._shortcut = self._try_shortcut(eager, inputs)
-            self._shortcut_key = key
+            try:
+                if plan.compiled:
+                    self._shortcut = try_compiling(eager, inputs, self.module)
+                else:
+                    self._shortcut = try_replay(eager, inputs, self.module, self.headroom_bytes)
+                self._shortcut_key = key
+            except Exception as error:  # Compilers and drivers raise many types. A fault of the model happens again.
+                if is_out_of_memory(error):
+                    raise
+                self._give_up_shortcut(error)
         return self._shortcut or eager
 
-    def _try_shortcut(self, eager: Pass, inputs: Sequence[Tensor | None]) -> Pass | None:
-        """Return the plan's shortcut. If that fails, remove it from the plan, and say why."""
-        try:
-            if self.plan.compiled:
-                return try_compiling(eager, inputs, self.module)
-            return try_replay(eager, inputs, self.module, self.headroom_bytes)
-        except Exception as error:  # Compilers and drivers raise many types. A fault of the model happens again.
-            if is_out_of_memory(error):
-                raise
-            reason = describe_error(error)
+    def _give_up_shortcut(self, error: Exception) -> None:
         name = "torch.compile" if self.plan.compiled else "a CUDA graph"
         self.module.zero_grad()
+        self.release()
+        self.has_shortcut_failed = True
         self.plan = replace(self.plan, compiled=False, replayed=False)
-        text = f"training without {name}, which is slower, because {reason}"
+        text = f"training without {name}, which is slower, because {describe_error(error)}"
         self._emit(Notice.info(Code.PLAN_CHANGED, text, plan=str(self.plan)))
-        return None
 
     def release(self) -> None:
         """Drop the shortcut, which frees the memory of a graph. The next gradient repeats its trial."""
@@ -321,7 +322,9 @@ class DeviceModel:
             sums = []
             with self.evaluating():
                 objective = self.family.hooks.prepare_objective(self.module, self.plan)
-                for tokens in torch.split(torch.from_numpy(sequences), self.plan.micro_batch):
+                # A graph keeps the memory of a whole micro-batch for itself.
+                size = max(1, self.plan.micro_batch // 8) if self.plan.replayed else self.plan.micro_batch
+                for tokens in torch.split(torch.from_numpy(sequences), size):
                     nats, _, terms = objective(self.upload(tokens), None)
                     parts.append(nats)
                     sums.append(sum(terms.values(), nats.new_zeros(len(tokens))))
@@ -348,9 +351,12 @@ class DeviceModel:
             has_graph = isinstance(self._shortcut, Replay)
             try:
                 return function()
-            except (RuntimeError, MemoryError) as error:
+            except Exception as error:
                 if not is_out_of_memory(error):
-                    raise
+                    if not (self.plan.compiled and is_compiler_error(error)):  # It may run again after the trial.
+                        raise
+                    self._give_up_shortcut(error)
+                    continue
                 # The memory of a graph serves nothing else, so the same plan may fit without it.
                 smaller = self.plan if has_graph else self.plan.shrink(loops_over_time=self.family.loops_over_time)
                 if smaller is None:

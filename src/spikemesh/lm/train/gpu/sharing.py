@@ -191,7 +191,8 @@ class DeviceSharing:
             return
 
         model = self._step.model
-        largest = replace(model.plan, micro_batch=self._step.config.batch_size, checkpointing=False)
+        replayed = self._device == "cuda" and model.family.hooks.can_replay and not model.has_shortcut_failed
+        largest = replace(model.plan, micro_batch=self._step.config.batch_size, checkpointing=False, replayed=replayed)
         fitting = (plan for plan in iter_candidates(model.family, largest) if self._needs(plan) <= own_bytes)
         plan = next(fitting, None)
         if plan is None:
