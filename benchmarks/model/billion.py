@@ -1,13 +1,14 @@
-"""Train and run `sparse-1b` and `sparse-10b` on a CPU, and compare memory and disk with the planner's estimates.
+"""Train and run the largest presets on a CPU, and compare memory and disk with the planner's estimates.
 
     device      GPU memory of `sparse-1b` at 8 x 512 tokens, from counting live tensors on torch's `meta` device.
     device_10b  The same for `sparse-10b` at 1 x 512 tokens.
     1b          A volunteer trains three rounds and is killed once, a second node follows, and its model is exported.
     10b         The same with `sparse-10b`.
+    dense_1b    A guest of `dense-1b` trains a round, and then an aggregator turns its signs into a better model.
 
-The last two are private runs, and `readme_example` trains both presets in a public one. They need Linux, the Debian
-package `anarchism`, and up to 20 GB of memory and 45 GB of disk. No part runs on a GPU: use `spikemesh doctor --bench`
-for that. With `--preset`, a smaller model can check that the benchmark works.
+`1b` and `10b` are private runs, and `readme_example` trains both presets in a public one. They need the Debian package
+`anarchism`. The last three need Linux, and up to 22 GB of memory and 45 GB of disk. No part runs on a GPU: use
+`spikemesh doctor --bench` for that. With `--preset`, a smaller model can check that the benchmark works.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.common.report import Report, run_parts
+from benchmarks.model.support.billion_turns import run_turns
 from benchmarks.model.support.billion_worker import Experiment
 from benchmarks.model.support.processes import report_estimate
 from spikemesh.lm.presets import load_preset
@@ -53,10 +55,11 @@ PARTS = {
     "device_10b": partial(run_device, preset="sparse-10b", micro_batch=1),
     "1b": partial(run_worker, preset="sparse-1b", weight_formats=["float", "int8", "int4"]),
     "10b": partial(run_worker, preset="sparse-10b", weight_formats=["int4"]),
+    "dense_1b": partial(run_turns, preset="dense-1b"),
 }
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--preset", help="a preset to use instead of both sparse-1b and sparse-10b")
+    parser.add_argument("--preset", help="a preset to use instead of that of each part")
     return run_parts(__file__, parser, PARTS)

@@ -229,17 +229,16 @@ def report_memory(report: Report, raw: dict[str, Any], plan: RunPlan, preset: Pr
     compare(report, "guest.memory", max(memory[name] for name in GUESTS), plan.size.train_bytes, "peak private memory")
     family, train, _ = preset
     on_cpu = plan_screening(family, train, device="cpu", precision="auto", is_training=False)
-    estimate = plan.aggregator.host_bytes + estimate_screening_bytes(family, train, on_cpu)
+    estimate = plan.aggregator.host_bytes + estimate_screening_bytes(family, train, on_cpu) + plan.size.scoring_bytes
     note = f"peak private memory. `plan` assumes a GPU, so the estimate adds the node's own for screening on {on_cpu}"
     compare(report, "aggregator.memory", memory["organizer"], estimate, note)
     compare(report, "newcomer.memory", memory["newcomer"], plan.size.follower_bytes, "peak private memory; no training")
 
 
 def report_disk(report: Report, raw: dict[str, Any], plan: RunPlan, preset: Preset) -> None:
-    """Compare the folders with the plan, without the second copies that only a longer run has.
+    """Compare the folders with the plan, without the second copy that only a longer run has.
 
-    A node has two sealed sums while it replaces one, and two training states while it saves the second. Ten rounds
-    have only one large seal, and a guest saves its state only when it stops. `billion` measures both replacements.
+    A node has two sealed sums while it replaces one. Ten rounds have only one large seal, so `billion` measures that.
     """
     disk = raw["peak_disk"]
     footprint = estimate_footprint(preset).as_aggregate(num_aggregators=1)
@@ -247,8 +246,8 @@ def report_disk(report: Report, raw: dict[str, Any], plan: RunPlan, preset: Pres
     note = "peak, without restore points and the dataset's cache. The estimate omits the second sealed sum"
     estimate = plan.aggregator_disk_bytes - plan.restore_bytes - sum_bytes
     compare(report, "aggregator.disk", disk["organizer"], estimate, note)
-    estimate = plan.disk_bytes - plan.restore_bytes - plan.cache_bytes - sum_bytes - footprint.state_bytes
-    compare(report, "guest.disk", max(disk[name] for name in GUESTS), estimate, f"{note} and training state")
+    estimate = plan.disk_bytes - plan.restore_bytes - plan.cache_bytes - sum_bytes
+    compare(report, "guest.disk", max(disk[name] for name in GUESTS), estimate, note)
     for name, num_bytes in raw["slow_folders"].items():
         report.record(f"guest.{name}", num_bytes, "bytes", note="at the end. It grows in a longer or faster run")
 

@@ -12,7 +12,7 @@ import pytest
 
 import spikemesh
 from spikemesh.errors import DataError, InsufficientMemory, SpikemeshError
-from spikemesh.lm import validation
+from spikemesh.lm import public, validation
 from spikemesh.run.folder import VALIDATION, RunFolder
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.run.monitor.metrics import list_metrics
@@ -54,6 +54,20 @@ def test_a_follower_shows_the_curve_and_recomputes_its_last_point(run: Run, tmp_
     assert f"{last.bits_per_byte:.3f}" in run("status", follower.path)[1]
     assert len(json.loads(run("status", follower.path, "--json")[1])["validation_curve"]) == len(curve)
     assert last.bits_per_byte in [metric.value for metric in list_metrics(stats)]
+
+
+def test_aggregator_scores_on_its_gpu_while_it_has_one(
+    text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = RunFolder(spikemesh.create(tmp_path / "run", preset="tiny", data=text).path)
+    model = Mock(score_on_gpu=Mock(side_effect=[123.0, None]))
+    monkeypatch.setattr(public, "make_screening_model", Mock(return_value=model))
+    monkeypatch.setattr(public, "PublicExtension", Mock())
+    node = Mock(ledger=Mock(genesis=folder.read_genesis(), store=Mock(folder=folder.path)))
+    public.make_extension(node, folder.read_config(), is_serving=True)
+    theta = read_merged_weights(folder.path).theta
+    assert node.scorer.score(theta, SILENT) == 123
+    assert node.scorer.score(theta, SILENT) == validation.make_scorer(folder.read_genesis(), folder)(theta, SILENT)
 
 
 def test_scoring_needs_the_private_text_and_enough_memory(

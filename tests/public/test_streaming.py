@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.diloco.outer.result import StepReport
+from spikemesh.diloco.rounds import saved_state
 from spikemesh.public.aggregator.slots import TRIAL_ROUNDS
 from spikemesh.public.fragments import split_model
 from spikemesh.public.guest.state import Obstacle
@@ -332,6 +333,22 @@ async def test_guest_saves_its_state_only_when_it_stops(mesh: Mesh, model: Quadr
     await mesh.clock.sleep(2 * ROUND_S)
     statistics = describe_guest(get_guest(guest.node))
     assert (statistics.num_credited_updates, statistics.num_unused) == (4, 0)
+
+
+async def test_guest_that_stops_twice_never_has_two_states(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, (guest,) = await start(mesh, model, tmp_path, steps_s=(STEP_S,))
+    await mesh.clock.sleep(ROUND_S + 3)
+    await guest.stop()
+    again = StreamingGuest(guest.node, 10, model, tmp_path, STEP_S)
+    await asyncio.sleep(1.5 * STEP_S)
+    states = tmp_path / "10" / OPTIMIZER
+    assert list(states.iterdir())
+    others = []
+    monkeypatch.setattr(saved_state, "write_file_atomic", lambda *_, **__: others.append(list(states.iterdir())))
+    await again.stop()
+    assert others == [[]]
 
 
 @pytest.mark.parametrize("action", ["rollback", "ban", "steer"])

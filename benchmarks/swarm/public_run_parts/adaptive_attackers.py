@@ -13,6 +13,7 @@ from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.lm.assigned.depths import find_depths
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.scores import add_gradient_
+from spikemesh.public.screening.short_vector import ShortVector
 from spikemesh.public.signs import Selection, SignDelta
 from spikemesh.utils.coordinates import iter_spans
 
@@ -41,7 +42,7 @@ class Dilution(Attack):
     def __init__(self, task: Task, swarm: Swarm, num_keys: int, compute: float) -> None:
         super().__init__(task, swarm, num_keys, compute)
         self._model = task.make_screening_model(task.corpus.train_text)
-        self._gradient = np.zeros_like(swarm.theta)
+        self._gradient = ShortVector(len(swarm.theta))
         self._scores = [FIRST_PUBLIC_SCORE] * num_keys
         self._trained_shares = [FIRST_TRAINED_SHARE] * num_keys
         self._is_hidden = np.zeros(len(swarm.theta), np.bool_)

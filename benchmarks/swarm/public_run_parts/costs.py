@@ -32,7 +32,7 @@ from spikemesh.public.screening.model import Losses, ScreeningModel
 from spikemesh.public.screening.screening import Screening
 from spikemesh.public.signs import GROUP_BYTES, HEADER, Selection, read_signs
 from spikemesh.swarm.codec import compute_run_id
-from spikemesh.swarm.ledger.chunks import count_resident_chunks
+from spikemesh.swarm.ledger.chunks import MAX_AGGREGATOR_BYTES
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import ChangeFinder, Vector
@@ -92,7 +92,7 @@ class _Run:
         theta0 = self._rng.standard_normal(preset.family.num_parameters, np.float32)
         genesis = replace(GENESIS, tensors=tuple(preset.family.tensors), is_public=True, num_fragments=num_fragments)
         self._ledger = Ledger(store, genesis, compute_run_id(genesis), theta0)
-        self._ledger.sums.pool.max_resident = count_resident_chunks(len(theta0), is_aggregator=True)  # As in its node.
+        self._ledger.sums.pool.max_compressed_bytes = MAX_AGGREGATOR_BYTES  # As in its node.
         self._fragments = split_model(genesis.tensors, num_fragments)
         merged = self._ledger.materialize(self._ledger.replica.accumulator)
         self._outer = OuterOptimizer(theta0.copy(), preset.outer, merged=merged, scratch_folder=store.folder)

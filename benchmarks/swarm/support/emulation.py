@@ -266,7 +266,7 @@ class Volunteer(_Node):
         """Rebase on the updates that have arrived."""
         learner = self.worker.learner
         if arrived := self._take_arrivals(self.time):
-            theta = learner.outer.merged.copy()
+            theta = learner.outer.merged[:].copy()
             for published in arrived:
                 published.add_to(theta)
                 self._activity.update(published.update.counts)

@@ -40,7 +40,7 @@ from spikemesh.run.damage import Recovery
 from spikemesh.run.download.bootstrap import Contact, Overview, make_contact
 from spikemesh.run.download.waiting import TicketChanged, TimeLimit, Waiter
 from spikemesh.run.folder import FolderCleanup, RunFolder
-from spikemesh.run.keys import keep_ticket_current, renew_identity
+from spikemesh.run.keys import keep_ticket_current, renew_identity, will_be_guest
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.event_log import log_event
 from spikemesh.run.monitor.health import describe_finished
@@ -257,6 +257,7 @@ async def _run_with_ticket(
             config=plan.config,
             changes=changes,
             history_bytes=history_bytes,
+            is_guest=will_be_guest(plan.folder, roster),
         )
         if is_new:
             usage = None if training is None else training.estimate_usage(genesis, roster.settings)
@@ -412,7 +413,7 @@ async def _run_tasks(
 
     def estimate_own_costs(roster: Roster) -> Costs:
         usage = None if training is None else training.estimate_usage(roster.genesis, roster.settings)
-        return estimate_costs(roster, session.config, usage)
+        return estimate_costs(roster, session.config, usage, is_guest=session.node.role == "guest")
 
     change = None
     try:

@@ -22,7 +22,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec import PeerInfo, Ticket, decode_ticket, encode_ticket, is_portable_url
 from spikemesh.swarm.codec.ticket import MAX_TICKET_KEYS, MAX_TICKET_PEERS
-from spikemesh.swarm.crdt import Genesis
+from spikemesh.swarm.crdt import Genesis, Roster
 from spikemesh.swarm.identity import KEY_FILE_NAME, NAME_DIGITS, Identity
 from spikemesh.swarm.sync.peers import to_peer_info
 from spikemesh.swarm.transport import PeerAddress, Transport
@@ -296,3 +296,11 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
             f"only follows the run with `spikemesh ticket {quote_path(folder.path)} --no-invite`.",
         )
     return key
+
+
+def will_be_guest(folder: RunFolder, roster: Roster) -> bool:
+    """Return whether the node in `folder`, which need not have started yet, is a guest of a public run."""
+    if not roster.genesis.is_public or folder.read_invite() is not None:
+        return False
+    identity = load_identity(folder)
+    return identity is None or not roster.is_member(identity.id, None)

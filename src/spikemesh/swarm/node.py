@@ -32,7 +32,7 @@ from spikemesh.swarm.crdt import Proof, Record, RecordSet, Timeline
 from spikemesh.swarm.events import EventBus
 from spikemesh.swarm.extension import Extension
 from spikemesh.swarm.identity import Identity
-from spikemesh.swarm.ledger.chunks import count_resident_chunks
+from spikemesh.swarm.ledger.chunks import MAX_AGGREGATOR_BYTES
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.roles import Role
 from spikemesh.swarm.roles.admin import Admin
@@ -174,7 +174,7 @@ class Node:
         """Let the ledger keep its sums in main memory while this node is an aggregator."""
         ledger = self.ledger
         is_aggregator = ledger.genesis.is_public and self.context.is_sealer
-        ledger.sums.pool.max_resident = count_resident_chunks(ledger.num_coordinates, is_aggregator=is_aggregator)
+        ledger.sums.pool.max_compressed_bytes = MAX_AGGREGATOR_BYTES if is_aggregator else 0
 
     @property
     def role(self) -> Role:

@@ -18,9 +18,9 @@ from spikemesh.swarm.crdt import History, Manifest, Record, RecordSet, Replica, 
 from spikemesh.swarm.crdt.moderation import Action
 from spikemesh.swarm.crdt.timelines import continue_timeline
 from spikemesh.swarm.identity import Identity
+from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
 from spikemesh.swarm.ledger.pins import Review
 from spikemesh.swarm.node import Node
-from spikemesh.swarm.roles.sealer import SEAL_DELTAS
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
 from testbed.simulator.disk import MemoryBlobs, MemoryBucket, MemoryStore
@@ -31,7 +31,7 @@ from testbed.simulator.membership.oracle import Oracle, View
 from testbed.simulator.swarm import Member, Swarm
 
 DELTA_BYTES = len(make_delta(0)) + 8
-SMALL_BUDGET_DELTAS = SEAL_DELTAS + 2
+SMALL_BUDGET_DELTAS = MIN_BUDGET_DELTAS // 2 + 2
 """Nodes treat `DELTA_BYTES` as the largest delta, so that a short history is enough to seal, prune and pause."""
 
 BUCKET = BucketConfig(period_s=2.0, max_period_s=4.0)

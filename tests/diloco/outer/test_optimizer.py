@@ -288,6 +288,29 @@ def test_merged_weights_are_computed_once_and_act_like_an_array(
     assert [view.num_read for view in views] == [SIZE] * 3
 
 
+def test_huge_merged_weights_need_no_file_and_survive_a_failed_rebase(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Failing(Computed):
+        def __getitem__(self, span: slice) -> np.ndarray:
+            if span.start == SIZE // 2 and self.num_read < SIZE:
+                self.num_read = SIZE
+                raise MemoryError
+            return super().__getitem__(span)
+
+    monkeypatch.setattr(vector, "TILE_COORDINATES", SIZE // 4)
+    monkeypatch.setattr("spikemesh.diloco.outer.optimizer.MAX_COPY_BYTES", SIZE)
+    monkeypatch.setattr("spikemesh.diloco.outer.optimizer.FileVector", None)
+    optimizer = make_optimizer()
+    optimizer.reset(Computed(make_noise(0)))
+    move(optimizer, make_noise(9))
+    theta = Failing(make_noise(1))
+    with pytest.raises(MemoryError):
+        optimizer.rebase(theta)
+    np.testing.assert_allclose(get_live(optimizer) - optimizer.merged[:], make_noise(9), atol=1e-6)
+    optimizer.rebase(theta)
+    np.testing.assert_allclose(get_live(optimizer), make_noise(1) + make_noise(9), atol=1e-6)
+    assert optimizer.merged is theta
+
+
 def test_memory_does_not_grow_with_the_model(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)
     monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", 1024)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -69,6 +69,17 @@ def list_aggregates(node: Node) -> list[Update]:
 
 def find_codes(node: Node) -> set[Code]:
     return {notice.code for notice in find_notices(collect_statistics(node))}
+
+
+async def test_update_for_the_open_cohort_never_touches_the_disk(
+    mesh: Mesh, model: QuadraticModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    founder = await mesh.join(0, screening=model.screening)
+    guest = await join_guest(mesh, model)
+    download = AsyncMock(wraps=founder.context.downloader.download)
+    monkeypatch.setattr(founder.context.downloader, "download", download)
+    await guest.train(2)
+    assert download.called and all(call.kwargs["in_memory"] for call in download.call_args_list)
 
 
 @pytest.mark.parametrize(("curvature", "lengths"), [(0.2, []), (2.0, [1 / 16])])

@@ -58,7 +58,7 @@ def test_fragments_take_the_same_step_as_the_whole_model(monkeypatch: pytest.Mon
         run = ToyRun(3 * CHUNK_COORDINATES, num_fragments=num_fragments)
         close_round(run, train_all(run))
         assert run.calls["gradient"] == 1
-        return run.theta + np.concatenate([run.aggregator.get_remainder(index) for index in range(num_fragments)])
+        return run.theta + np.concatenate([run.aggregator.get_remainder(index)[:] for index in range(num_fragments)])
 
     np.testing.assert_allclose(find_step(5), find_step(1), atol=1e-6)
 

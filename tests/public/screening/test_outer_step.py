@@ -138,7 +138,7 @@ def test_the_aggregates_and_the_remainder_add_up_to_the_steps(num_workers: int, 
         step, rates = compute_reference_step(mean, num_workers)
         expected += rates * step
         factors = multiply_by_lr(np.ones(SIZE, np.float32), slice(0, SIZE), multipliers)
-        np.testing.assert_allclose(published / factors + remainder[:], expected, atol=1e-5)
+        np.testing.assert_allclose(published / factors + remainder[:], expected, atol=5e-5)  # 16 bits, five times
         np.testing.assert_allclose(aggregate.step[:] / factors, rates * step, atol=1e-5)
         np.testing.assert_array_equal(aggregate.change[:], to_dense(aggregate.delta, SIZE))
 
@@ -181,4 +181,4 @@ def test_tiles_and_files_do_not_change_the_steps(monkeypatch: pytest.MonkeyPatch
     expected = add_up_steps()
     monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)
     monkeypatch.setattr(scratch, "MAX_HEAP_BYTES", 1000)
-    np.testing.assert_allclose(add_up_steps(), expected, atol=1e-7)
+    np.testing.assert_allclose(add_up_steps(), expected, atol=1e-6)  # Other tiles round the remainder differently.

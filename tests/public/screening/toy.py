@@ -187,7 +187,7 @@ class ToyRun:
         closed = self.close(cohort, **options)
         remainder = self.aggregator.get_remainder(0)
         assert remainder is not None
-        return to_dense(closed.delta, len(self.theta)) + remainder
+        return to_dense(closed.delta, len(self.theta)) + remainder[:]
 
     def establish(self, guests: Iterable[int]) -> None:
         """Have the `guests` train until they are established, and have a reputation."""

@@ -41,6 +41,7 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
         round_tokens=preset.train.round_tokens,
         is_public=is_public,
         min_round_s=60.0,
+        num_fragments=8 if is_public else 1,
     )
     settings = Settings(round_s=round_s or None, round_tokens=preset.train.round_tokens)
     roster = SimpleNamespace(genesis=genesis, settings=settings, sealers=range(TYPICAL_AGGREGATORS))

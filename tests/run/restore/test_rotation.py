@@ -57,6 +57,13 @@ def test_no_clock_makes_the_points_exceed_their_budget(times_s: list[int], total
     assert budget.max_points * (sum_bytes + budget.max_records_bytes) <= raised_bytes
 
 
+@given(total_bytes=st.integers(0, 10**9), sum_bytes=st.integers(1, 10**8))
+def test_a_guest_keeps_the_same_points_unless_that_would_raise_its_budget(total_bytes: int, sum_bytes: int) -> None:
+    usual = Budget(total_bytes, sum_bytes)
+    is_raised = usual.max_points * (sum_bytes + usual.max_records_bytes) > total_bytes
+    assert Budget(total_bytes, sum_bytes, is_guest=True).max_points == (0 if is_raised else usual.max_points)
+
+
 @given(st.lists(st.tuples(st.integers(0, 30 * DAY_S), st.booleans())))
 def test_two_pins_are_kept_and_they_never_push_out_a_rotating_point(saves: list[tuple[int, bool]]) -> None:
     saved = [RestorePoint(Path(), number, *save) for number, save in enumerate(saves)]

@@ -9,11 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from spikemesh.swarm.codec import TOP_K, QuantizedDelta, encode_delta
+from spikemesh.swarm.codec.chunks import encode_chunk
 from spikemesh.swarm.crdt import WEIGHT_ONE, ArrayChunk, RecordSet, accumulator, replica
 from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger import chunks
 from spikemesh.swarm.ledger.chunks import ChunkPool
+from spikemesh.swarm.ledger.ledger import compute_min_budget_bytes
 from spikemesh.swarm.ledger.pins import MAX_SHRUNK_WEIGHT, _shrinks_updates
+from spikemesh.swarm.roles.sealer import compute_seal_bytes
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
 from testbed.simulator.fixtures import GENESIS, make_aggregate_update, peer_id
 from tests.swarm.crdt.builders import ADA, FOUNDER, merge
@@ -69,7 +72,7 @@ async def test_only_an_aggregator_keeps_its_sums_in_memory(mesh: Mesh, monkeypat
         await publish_rounds(mesh, 1)
         await mesh.settle()
         totals = [node.ledger.replica.accumulator for node in nodes]
-        return [sum(isinstance(chunk, ArrayChunk) for chunk in total.chunks) for total in totals]
+        return [sum(isinstance(chunk, chunks._CompressedChunk) for chunk in total.chunks) for total in totals]
 
     assert await count_resident() == [NUM_FRAGMENTS, 0]
     await mesh.decide(AddSealer(peer_id(1)))
@@ -77,8 +80,23 @@ async def test_only_an_aggregator_keeps_its_sums_in_memory(mesh: Mesh, monkeypat
     assert await count_resident() == [NUM_FRAGMENTS, NUM_FRAGMENTS]
 
 
-def test_aggregators_sums_take_at_most_a_quarter_of_32_gib() -> None:
-    assert chunks.count_resident_chunks(1 << 32, is_aggregator=True) * CHUNK_COORDINATES * 8 <= 8 << 30
+def test_pool_spills_what_exceeds_its_memory_and_reuses_freed_memory() -> None:
+    values = np.arange(CHUNK_COORDINATES)
+    pool = ChunkPool(None)
+    pool.max_resident = 0
+    pool.max_compressed_bytes = round(2.5 * len(encode_chunk(values)))
+    added = [pool.add(values) for _ in range(3)]
+    del added[0]
+    added += [pool.add(values), pool.add(values)]
+    assert [isinstance(chunk, chunks._CompressedChunk) for chunk in added] == [True, False, True, False]
+    assert all(np.array_equal(chunk.values, values) and chunk.digest == ArrayChunk(values).digest for chunk in added)
+
+
+def test_smallest_budget_of_a_large_public_run_still_has_room_during_a_seal() -> None:
+    for delta_bytes in (10**6, 7 * 10**8, 3 * 10**9):
+        budget_bytes = compute_min_budget_bytes(delta_bytes, is_public=True)
+        assert compute_seal_bytes(delta_bytes, is_public=True) + 2 * delta_bytes <= budget_bytes
+        assert (budget_bytes == compute_min_budget_bytes(delta_bytes, is_public=False)) == (delta_bytes == 10**6)
 
 
 def test_partition_pins_the_old_model_by_the_rounds_that_lose_weight() -> None:

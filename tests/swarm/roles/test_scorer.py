@@ -344,3 +344,13 @@ async def test_point_is_published_although_fragments_change_the_model_without_ad
         await mesh.clock.sleep(0.6)  # That is time enough to score, but not to seal.
     await mesh.wait_until(lambda: list_tokens(node) == [1], timeout_s=300)
     assert next(num_scored) == 1
+
+
+@pytest.mark.genesis(make_genesis(10**9))
+async def test_a_large_model_is_scored_less_often(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("spikemesh.swarm.roles.scorer.PERIOD_COORDINATES", GENESIS.num_coordinates / 2)
+    sealer = await mesh.join(0, score=score)
+    for _ in range(2):
+        await train(mesh, 0, 1, period_s=MAX_PERIOD_S)
+    await train(mesh, 0, 2, period_s=MIN_INTERVAL_S)
+    assert list_tokens(sealer) == [3]

@@ -204,3 +204,9 @@ def test_mark_lasts_for_its_block_and_leaves_nothing(path: Path, is_folder: bool
         assert not is_unused(path)
     assert is_unused(path)
     assert list(path.parent.rglob("*")) == [path]
+
+
+def test_scratch_in_memory_needs_no_folder(tmp_path: Path) -> None:
+    scratch = Scratch(len(LARGE), tmp_path / "missing", in_memory=True)
+    scratch.write(0, LARGE)
+    assert scratch.view(0, len(LARGE)) == LARGE

@@ -9,7 +9,7 @@ that, and `compute_update` and `check_loss` at the end of a round. These two are
 an update that is not finite, far too large or clearly harmful.
 
 Every operation works on one *tile* (a contiguous slice) of the parameters at a time, and the merged weights of a node
-are kept in a temporary file. The optimizer's own memory then does not grow with the model.
+are kept in a temporary file or computed on demand. The optimizer's own memory then does not grow with the model.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -20,6 +20,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -56,7 +57,7 @@ from spikemesh.utils.coordinates import (
     iter_tiles_of,
     multiply_by_lr,
 )
-from spikemesh.utils.files.scratch import Scratch
+from spikemesh.utils.files.scratch import MAX_COPY_BYTES, Scratch
 
 Floats = npt.NDArray[np.float32]
 State = Mapping[str, Vector]
@@ -125,7 +126,7 @@ class OuterOptimizer:
         self.fixed_point_exponent = fixed_point_exponent
         self._max_change_advice = max_change_advice
         self.scratch_folder = scratch_folder
-        self.merged: Floats
+        self.merged: Vector
         self._merged_file: FileVector | None = None
         self._changes = ChangeFinder()
         self._keep_merged(live[:] if merged is None else merged)
@@ -138,15 +139,17 @@ class OuterOptimizer:
         Only the tiles that have changed are read and written, as far as `theta` tells which those are.
         """
         self._check_shape(theta)
-        file = None if isinstance(theta, np.ndarray) else self._get_merged_file()
+        file = self._get_merged_file(theta)
+        old = self.merged
         spans = self._changes.find_changed_tiles(theta)
         for span, merged in zip(spans, _read_ahead(theta, spans), strict=True):
-            local_update = self.live[span] - self.merged[span]
+            local_update = self.live[span] - old[span]
             self.live[span] = merged + local_update
             if file is not None:
                 file[span] = merged
-        self.merged = theta[:].copy() if file is None else file.values
-        self._changes.remember(theta)
+            else:  # If the next tile fails, the local update is still right.
+                self.merged = _Spliced(theta, old, span.stop)
+        self._set_merged(theta, file)
 
     def reset(self, theta: Vector) -> None:
         """Make `theta` [A] both the merged and the live weights, like a worker that has just joined."""
@@ -157,16 +160,23 @@ class OuterOptimizer:
         self._kept_change = 0.0
 
     def _keep_merged(self, theta: Vector) -> None:
-        if isinstance(theta, np.ndarray):
-            self.merged = theta.copy()
-        else:
-            file = self._get_merged_file()
+        file = self._get_merged_file(theta)
+        if file is not None:
             file.copy_(theta)
+        self._set_merged(theta, file)
+
+    def _set_merged(self, theta: Vector, file: FileVector | None) -> None:
+        """Make `theta` the merged weights. If there is a `file`, it has them already."""
+        if file is not None:
             self.merged = file.values
+        else:
+            self.merged = theta.copy() if isinstance(theta, np.ndarray) else theta
         self._changes.remember(theta)
 
-    def _get_merged_file(self) -> FileVector:
-        """Return the place for merged weights that are not an array. Each read would otherwise compute them again."""
+    def _get_merged_file(self, theta: Vector) -> FileVector | None:
+        """Return the place for merged weights that each read would otherwise compute again, unless they are huge."""
+        if isinstance(theta, np.ndarray) or theta.dtype.itemsize * self.num_coordinates > MAX_COPY_BYTES:
+            return None
         self._merged_file = self._merged_file or FileVector(self.num_coordinates, self.scratch_folder)
         return self._merged_file
 
@@ -383,6 +393,26 @@ class OuterOptimizer:
             self.live[span] = self.merged[span] + state["local_update"][span]
         self.num_rounds = state["num_rounds"][:].item()
         self._kept_change = state["kept_change"][:].item()
+
+
+@dataclass(frozen=True)
+class _Spliced:
+    """The values of `head` [A] before the coordinate `cut`, and from there on those of `tail` [A]."""
+
+    head: Vector
+    tail: Vector
+    cut: int
+
+    dtype = np.dtype(np.float32)
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return self.head.shape
+
+    def __getitem__(self, span: slice, /) -> Floats:
+        start, stop, _ = span.indices(self.shape[0])
+        cut = max(start, min(self.cut, stop))
+        return np.concatenate([self.head[start:cut], self.tail[cut:stop]])
 
 
 def _read_ahead(theta: Vector, spans: Sequence[slice]) -> Iterator[Floats]:

@@ -377,7 +377,8 @@ class RoundManager:
     def save_progress(self, state: Tensors) -> None:
         """Save the unfinished round. If it has diverged, keep the state of the last published round instead."""
         if are_finite(state):
-            self._states.save(self._seq, state, keep=self._seq)
+            # With fragments, a crash loses the state anyway, so the disk need not have room for two.
+            self._states.save(self._seq, state, keep=None if self.policy.has_fragments() else self._seq)
 
     def save_next_state(self, state: Tensors) -> None:
         """Save the state that belongs to the next update. The last one stays, in case the next is never published."""

@@ -41,7 +41,7 @@ class SavedStates:
         saved = (path.stem.partition("-")[2] for path in self._folder.glob(self.get_path("*").name))
         return min((int(seq) for seq in saved if seq.isdecimal() and int(seq) >= min_seq), default=min_seq)
 
-    def save(self, seq: int, state: Tensors, *, keep: int) -> None:
+    def save(self, seq: int, state: Tensors, *, keep: int | None) -> None:
         """Save `state` durably, reading its tensors in the given order.
 
         All others but `keep` are deleted first, so the folder never holds more than two.

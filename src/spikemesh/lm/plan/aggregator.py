@@ -1,8 +1,8 @@
 """Estimate the costs of each aggregator of a public run, and how many guests they carry together.
 
 In each round, an aggregator computes one gradient on its device. For each fragment, it downloads one update from each
-of its guests, audits a few, adds them up on its CPU, tests the loss on its device and publishes an aggregate. It is
-assumed to have the same device as a guest, and not to train.
+of its guests, audits a few, adds them up, tests the loss and publishes an aggregate. It is assumed
+to have the same device as a guest, and not to train.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.train.memory import (
     PROCESS_BYTES,
-    estimate_scoring_bytes,
     estimate_screening_bytes,
     make_smallest_plan,
 )
@@ -27,24 +26,37 @@ from spikemesh.public.aggregator.disk import estimate_scratch_bytes
 from spikemesh.public.aggregator.traffic import ROUNDS_PER_AUDIT, SERVED_COPIES, AggregatorTraffic
 from spikemesh.public.fragments import split_model
 from spikemesh.public.limits import CLOSING_SHARE
+from spikemesh.public.screening.short_vector import BYTES_PER_VALUE
 from spikemesh.public.signs import Selection
 from spikemesh.run.config.link import Link
-from spikemesh.run.costs.capacity import WEIGHT_BYTES, estimate_aggregator_sum_bytes, estimate_host_bytes
+from spikemesh.run.costs.capacity import (
+    LIVE_COPIES,
+    WEIGHT_BYTES,
+    Footprint,
+    estimate_aggregator_sum_bytes,
+    estimate_host_bytes,
+)
+from spikemesh.run.restore.points import DAY_S
 from spikemesh.swarm.crdt.aggregates import PROTOCOL_OVERHEAD, choose_num_fragments, estimate_guest_traffic
+from spikemesh.swarm.roles.scorer import compute_period_s
 from spikemesh.utils.units import format_duration
 
 CLOSE_S_PER_PARAMETER = 89e-9
 CLOSE_S_PER_VALUE = 2.2e-9
-"""Closing a cohort takes the outer step over the model, and time to check, score and add each sign in the cohort."""
+"""Closing a cohort takes the outer step over the model, and time to check, score and add each sign in the cohort.
+
+These are the times of one core. A GPU takes over most of that, but an aggregator must also keep up without it.
+"""
 AGGREGATE_S_PER_PARAMETER = 10e-9
 """The time for merging and sealing one aggregate. All three were measured for `sparse-10b`."""
 MATRIX_COPIES = 5
 """The outer step has this many copies of a matrix in memory. That was measured too."""
 HELD_VECTORS = 2
 HELD_COHORTS = 2
-"""Main memory holds the remainder and the average gradient, and one cohort that closes while the next one fills."""
+"""Main memory holds the remainder and the average gradient in 16 bits, the cohort that closes, and the next one."""
 TRIAL_VECTORS = 6
-"""A trial of a fragment's aggregate has a step, a change and a remainder. The search for culprits has two at once."""
+"""A trial of a fragment's aggregate has a step, a change and a remainder of half the size. The search for culprits
+has two at once, and one more vector."""
 
 COPY_BYTES_PER_S = 2e9
 """The speed at which weights and gradients move between main memory and a GPU, one tile at a time."""
@@ -83,8 +95,9 @@ class AggregatorPlan(msgspec.Struct, frozen=True, kw_only=True):
         audits_bytes_per_s: The part of its download that they take.
         relay_bytes_per_s: What a relay receives, and sends again, for the whole run.
         device_bytes: Its memory on a GPU, for one sequence at a time in half precision.
-        host_bytes: Its main memory while it also scores the validation set, without the GPU's libraries.
+        host_bytes: Its main memory, without the GPU's libraries.
         scratch_bytes: The disk space for the updates that arrive early.
+        written_bytes_per_day: What it writes to its disk in a long run, without those updates.
     """
 
     num_aggregators: int
@@ -106,6 +119,7 @@ class AggregatorPlan(msgspec.Struct, frozen=True, kw_only=True):
     device_bytes: int
     host_bytes: int
     scratch_bytes: int
+    written_bytes_per_day: int
 
     @property
     def slowdown(self) -> float:
@@ -190,7 +204,23 @@ def plan_aggregator(
         device_bytes=estimate_aggregator_device_bytes(preset),
         host_bytes=estimate_aggregator_host_bytes(preset, cohort_updates),
         scratch_bytes=estimate_scratch_bytes(num_parameters, cohort_updates),
+        written_bytes_per_day=estimate_written_bytes_per_day(footprint, num_aggregators, interval_s),
     )
+
+
+def estimate_written_bytes_per_day(footprint: Footprint, num_aggregators: int, round_s: float) -> int:
+    """Estimate what an aggregator writes for all aggregates, for its seals and for a daily restore point."""
+    published = footprint.as_aggregate(num_aggregators)
+    rounds_per_day = DAY_S / round_s
+    aggregates_bytes = rounds_per_day * num_aggregators * published.update_bytes
+    points_per_day = min(rounds_per_day, DAY_S / compute_period_s(footprint.num_parameters))
+    seals_per_day = max(points_per_day, aggregates_bytes / published.estimate_tail_bytes())
+    sum_bytes = published.estimate_snapshot_bytes()
+    resident_bytes = published.estimate_resident_sums_bytes(math.inf)
+    # What does not fit in memory goes through a temporary file, and so does each of its own aggregates.
+    seal_bytes = sum_bytes + min(sum_bytes, LIVE_COPIES * sum_bytes - resident_bytes)
+    round_bytes = published.update_bytes + max(0, sum_bytes - resident_bytes)
+    return round(aggregates_bytes + rounds_per_day * round_bytes + seals_per_day * seal_bytes + sum_bytes)
 
 
 def estimate_served_copies(num_receivers: int) -> float:
@@ -213,9 +243,8 @@ def estimate_aggregator_device_bytes(preset: Preset) -> int:
 
 
 def estimate_aggregator_host_bytes(preset: Preset, cohort_updates: int) -> int:
-    """Estimate all the main memory of an aggregator with a GPU, while it also scores the validation set."""
-    scoring_bytes = estimate_scoring_bytes(preset.family, preset.train)
-    return PROCESS_BYTES + estimate_aggregation_memory_bytes(preset, cohort_updates) + scoring_bytes
+    """Estimate all the main memory of an aggregator with a GPU. It scores the validation set there too."""
+    return PROCESS_BYTES + estimate_aggregation_memory_bytes(preset, cohort_updates)
 
 
 def estimate_aggregation_memory_bytes(preset: Preset, cohort_updates: int) -> int:
@@ -224,10 +253,14 @@ def estimate_aggregation_memory_bytes(preset: Preset, cohort_updates: int) -> in
     fragments = split_model(preset.family.tensors, count_fragments(preset))  # This cuts a very large matrix.
     largest_matrix = max(math.prod(spec.shape[-2:]) for fragment in fragments for spec in fragment.tensors)
     fragment_size = num_parameters // len(fragments)
-    num_values = HELD_VECTORS * num_parameters + TRIAL_VECTORS * fragment_size + MATRIX_COPIES * largest_matrix
+    held_bytes = round(HELD_VECTORS * BYTES_PER_VALUE * num_parameters)
+    # While a matrix is orthogonalized, only one trial and the next one's step exist.
+    num_values = max(
+        TRIAL_VECTORS * fragment_size, (TRIAL_VECTORS // 2 + 1) * fragment_size + MATRIX_COPIES * largest_matrix
+    )
     cohort_bytes = cohort_updates * Selection().count_bytes(fragment_size)
     merging_bytes = estimate_host_bytes(num_parameters) + estimate_aggregator_sum_bytes(num_parameters)
-    return merging_bytes + WEIGHT_BYTES * num_values + HELD_COHORTS * cohort_bytes
+    return merging_bytes + held_bytes + WEIGHT_BYTES * num_values + HELD_COHORTS * cohort_bytes
 
 
 def estimate_host_s(num_parameters: int, cohort_updates: int, num_aggregators: int) -> float:

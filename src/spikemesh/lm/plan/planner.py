@@ -163,9 +163,9 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     aggregator_disk_bytes: int | None
     """The same for an aggregator of a public run."""
     restore_bytes: int
-    """The part of each that a full set of restore points takes."""
+    """The part of a worker's that a full set of restore points takes."""
     history_bytes: int
-    """The part of each that the history takes at the end of the run."""
+    """The part of each folder that the history takes at the end of the run."""
     update_bytes: int
     """The size of a worker's update."""
     traffic_bytes: int
@@ -321,7 +321,10 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     aggregator_disk_bytes = None
     if aggregator is not None:
         resident_bytes = follower.estimate_resident_sums_bytes(num_published)
+        own_restore_bytes = replace(follower, is_guest=False).estimate_restore_bytes(num_published, scenario.restore_gb)
         aggregator_disk_bytes = follower_disk_bytes + aggregator.scratch_bytes - resident_bytes
+        aggregator_disk_bytes += own_restore_bytes - restore_bytes
+        size = msgspec.structs.replace(size, folder_bytes=published.estimate_folder_bytes())
     return RunPlan(
         scenario=scenario,
         size=size,
@@ -336,7 +339,7 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         data_traffic_bytes=data_traffic_bytes,
         cache_bytes=cache_bytes,
         join_bytes=footprint.initial_bytes + backlog_bytes,
-        budget_bytes=footprint.get_budget_bytes(keep_gb),
+        budget_bytes=published.get_budget_bytes(keep_gb),
         round_tokens=round_tokens,
         is_capped=each_round.is_capped,
         num_rounds=num_rounds,
@@ -375,7 +378,8 @@ def _plan_aggregator(
 
 def _plan_guest_round(preset: Preset, aggregator: AggregatorPlan, *, num_guests: int, tokens_per_s: float) -> _Round:
     """Estimate a guest's round, in which it trains on as many tokens as it can and may."""
-    aggregate = estimate_footprint(preset).as_aggregate(aggregator.num_aggregators)
+    guest = replace(estimate_footprint(preset), is_guest=True, num_fragments=aggregator.num_fragments)
+    aggregate = guest.as_aggregate(aggregator.num_aggregators)
     num_aggregates = min(aggregator.num_aggregators, num_guests)  # An aggregator without guests publishes nothing.
     # A guest works on a fragment between two steps, and saves no state.
     steps_s = aggregator.round_s - GUEST_S_PER_PARAMETER * aggregate.num_parameters

@@ -122,7 +122,7 @@ def estimate_typical_costs(roster: Roster, history_bytes: int = 0) -> Costs:
     if roster.genesis.num_coordinates >= SMALL_MODEL_PARAMETERS:
         plan = GPU_PLAN
     training = estimate_run_usage(roster.genesis, roster.settings, plan, num_threads=TYPICAL_CORES)
-    return estimate_costs(roster, NodeConfig(), training, history_bytes)
+    return estimate_costs(roster, NodeConfig(), training, history_bytes, is_guest=roster.genesis.is_public)
 
 
 def estimate_newcomer_costs(records: RecordSet) -> Costs:

@@ -361,7 +361,9 @@ class GuestQueue:
         context = self._context
         start_s = context.clock.monotonic_s()
         async with asyncio.timeout(REQUEST_TIMEOUT_S + update.delta_bytes / FLOOR_BYTES_PER_S):
-            blob = await context.downloader.download(update.delta_hash, update.delta_bytes, [source], ask_others=False)
+            blob = await context.downloader.download(
+                update.delta_hash, update.delta_bytes, [source], ask_others=False, in_memory=True
+            )
         self._schedule.record_transfer(update.signer, update.delta_bytes, context.clock.monotonic_s() - start_s)
 
         index = update.fragment

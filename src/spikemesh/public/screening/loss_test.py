@@ -145,6 +145,7 @@ class LossTest:
             others = self._leave_out_suspects(others, trial)
             # Any smaller aggregate does less harm, so the others must also fill the places of the suspects.
             size_ratio = min(mean_size / _compute_mean_size(others), MAX_HONEST_SIZE_RATIO)
+            del trial  # Its vectors make room for the next one's.
             trial = self.try_aggregate(others, boost=size_ratio * len(shares) / len(others))
             if trial.rise.mean + trial.rise.standard_error < innocent_rise:
                 return shares.keys() - others.keys()
@@ -156,6 +157,7 @@ class LossTest:
             trial = self.try_aggregate(shares, length=length)
             if not trial.rise.exceeds(MAX_SHORTENED_RISE / self.num_fragments):
                 return trial
+            del trial
         return None
 
     def _leave_out_suspects(self, shares: Mapping[bytes, Share], trial: Trial) -> dict[bytes, Share]:

@@ -27,6 +27,7 @@ import numpy as np
 
 from spikemesh.public.fragments import Fragment
 from spikemesh.public.screening.model import Calculate, calculate_with_numpy
+from spikemesh.public.screening.short_vector import ShortVector
 from spikemesh.public.screening.vectors import Floats, TimesLr
 from spikemesh.swarm.codec import DENSE, QuantizedDelta, TiledTopK, compress, encode_tiles
 from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, iter_tiles, iter_tiles_of, multiply_by_lr
@@ -95,14 +96,14 @@ class Aggregate(NamedTuple):
         delta: The encoded delta of the aggregate. It has the length of the whole model, and values in one fragment.
         change: The change [P] of the weights that `delta` encodes.
         step: The change [P] of the weights that this cohort causes in the end, through this aggregate and later ones.
-        remainder: The next remainder [P].
+        remainder: The next remainder [P], in 16 bits.
         length: The factor by which the step and the earlier remainder were multiplied.
     """
 
     delta: Blob
     change: Floats
     step: Vector
-    remainder: Floats
+    remainder: Vector
     length: float
 
 
@@ -131,7 +132,7 @@ class OuterStep:
         total: Vector,
         length: float = 1.0,
         *,
-        previous: Floats | None,
+        previous: Vector | None,
         num_workers: float,
         fraction: float,
         delay: float = 0.0,
@@ -147,12 +148,14 @@ class OuterStep:
             delay: See `compute_outer_lr`.
         """
         step = self.calculate(partial(self._compute_step, total, length, num_workers, delay))
-        remainder = np.zeros_like(step) if previous is None else np.float32(length) * previous
+        remainder = np.zeros_like(step) if previous is None else to_numpy(previous)
+        remainder *= np.float32(length)
         remainder += step
         change = np.zeros_like(step)
         tiles = self._extract_tiles(remainder, change, fraction)
         delta = encode_tiles(tiles, self.num_coordinates, self.scratch_folder)
-        return Aggregate(delta, change, TimesLr(step, self.lr_multipliers), remainder, length)
+        kept = ShortVector.from_vector(remainder)
+        return Aggregate(delta, change, TimesLr(step, self.lr_multipliers), kept, length)
 
     def _compute_step(self, total: Vector, length: float, num_workers: float, delay: float, arrays: Arrays) -> Floats:
         """Return the mean [P] with each matrix orthogonalized, times `length` and the outer learning rates."""

@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import SpikemeshError
-from spikemesh.public.screening.vectors import Floats
+from spikemesh.public.screening.short_vector import ShortVector
 from spikemesh.utils.coordinates import LrMultiplier, Vector, iter_tiles, multiply_by_lr
 from spikemesh.utils.coordinates.arrays import NUMPY, Arrays
 
@@ -68,7 +68,7 @@ class Measurement:
         return self.descents < MIN_TENSOR_SCORE * np.sqrt(self.variances)
 
 
-def add_gradient_(average: Floats, gradient: Vector, lr_multipliers: Sequence[LrMultiplier]) -> None:
+def add_gradient_(average: ShortVector, gradient: Vector, lr_multipliers: Sequence[LrMultiplier]) -> None:
     """Add one more `gradient` [A] to the moving `average` [A], which starts as zeros.
 
     Each gradient is multiplied by the learning-rate multipliers, scaled to the mean magnitude 1, and capped.
@@ -76,7 +76,7 @@ def add_gradient_(average: Floats, gradient: Vector, lr_multipliers: Sequence[Lr
     Raises:
         SpikemeshError: If the gradient is not finite. The average is then unchanged.
     """
-    num_coordinates = len(average)
+    num_coordinates = average.shape[0]
     magnitude = 0.0
     for span in iter_tiles(num_coordinates):
         slopes = multiply_by_lr(gradient[span], span, lr_multipliers)
@@ -86,8 +86,10 @@ def add_gradient_(average: Floats, gradient: Vector, lr_multipliers: Sequence[Lr
 
     for span in iter_tiles(num_coordinates):
         slopes = multiply_by_lr(gradient[span], span, lr_multipliers)
-        average[span] *= np.float32(GRADIENT_DECAY)
-        average[span] += np.clip(slopes / np.float32(magnitude or 1.0), -STEEP_RATIO, STEEP_RATIO)
+        slopes /= np.float32(magnitude or 1.0)
+        np.clip(slopes, -STEEP_RATIO, STEEP_RATIO, out=slopes)
+        slopes += np.float32(GRADIENT_DECAY) * average[span]
+        average[span] = slopes
 
 
 def measure(

@@ -27,8 +27,9 @@ from spikemesh.public.screening.outer_step import OuterStep
 from spikemesh.public.screening.peers import RecentUpdates, compute_mean_speed, count_effective_workers
 from spikemesh.public.screening.proofs import LENIENT_ROUNDS
 from spikemesh.public.screening.scores import add_gradient_, measure
+from spikemesh.public.screening.short_vector import ShortVector
 from spikemesh.public.screening.standings import MIN_TRUST, Standings
-from spikemesh.public.screening.vectors import Floats
+from spikemesh.public.screening.vectors import Part
 from spikemesh.swarm.crdt import AggregateEntry, Update
 from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction
 from spikemesh.utils.coordinates import Vector
@@ -75,7 +76,7 @@ class _FragmentState:
     """
 
     outer: OuterStep
-    remainder: Floats | None = None
+    remainder: Vector | None = None
 
 
 class Screening:
@@ -112,7 +113,7 @@ class Screening:
         self._auditor = None if model.audit is None else Auditor(model.audit, fragments, rng)
         self._num_rounds = 0
         self._recent = RecentUpdates()
-        self._gradient = np.zeros(num_coordinates, np.float32)  # It takes no memory until the first cohort.
+        self._gradient = ShortVector(num_coordinates)
         self._is_gradient_due = True
         self._standings = Standings(len(fragments))  # Other threads read it, so it is replaced instead of changed.
 
@@ -199,7 +200,7 @@ class Screening:
         self._num_rounds += 1
         self._is_gradient_due = True
 
-    def get_remainder(self, fragment: int) -> Floats | None:
+    def get_remainder(self, fragment: int) -> Vector | None:
         """Return the part [P] of a fragment's cohorts that no aggregate has published yet. None stands for zeros."""
         return self._fragments[fragment].remainder
 
@@ -216,9 +217,8 @@ class Screening:
         """Score the updates, and reject those whose keys then have a far lower reputation than their peers."""
         standings = cohort.standings
         deltas = [submitted.delta for submitted in cohort.updates.values()]
-        measurements = self._model.calculate(
-            partial(measure, deltas, self._gradient[fragment.span], fragment.tensor_spans)
-        )
+        gradient = Part(self._gradient, fragment.span)
+        measurements = self._model.calculate(partial(measure, deltas, gradient, fragment.tensor_spans))
         for key, measurement in zip(cohort.updates, measurements, strict=True):
             cohort.measurements[key] = measurement
             rms = math.sqrt(measurement.squares.sum() / fragment.num_coordinates)

@@ -34,16 +34,16 @@ from spikemesh.run.restore.points import FOLDER_NAME, Budget
 from spikemesh.swarm.codec import max_delta_bytes
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction, estimate_delta_bytes
-from spikemesh.swarm.ledger.chunks import count_resident_chunks
-from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS
-from spikemesh.swarm.roles.sealer import SEAL_DELTAS, SEAL_RECORDS
-from spikemesh.utils.coordinates import CHUNK_COORDINATES, count_chunks
+from spikemesh.swarm.ledger.chunks import MAX_AGGREGATOR_BYTES, MAX_RESIDENT_CHUNKS
+from spikemesh.swarm.ledger.ledger import compute_min_budget_bytes
+from spikemesh.swarm.roles.sealer import SEAL_RECORDS, compute_seal_bytes
+from spikemesh.utils.coordinates import CHUNK_COORDINATES
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.scratch import MAX_COPY_BYTES
 from spikemesh.utils.system.memory import available_memory_bytes
 from spikemesh.utils.units import format_bytes
 
 WEIGHT_BYTES = 4
-SUM_BYTES = 8
 BITMAP_BYTES = 1 / 8
 VALUE_BYTES = 5
 """A snapshot has one bit for each parameter, and a value for each parameter that an update has changed."""
@@ -56,7 +56,7 @@ SEALED_COPIES = 2
 LIVE_COPIES = 2
 """The live accumulator before and after a merge."""
 STATE_COPIES = 2
-"""A worker deletes its old training state only after it has saved the new one."""
+"""A worker deletes its old training state only after it has saved the new one. A guest with fragments has one."""
 DOWNLOAD_COPIES = 3
 """While the initial weights are downloaded, the disk holds their parts, the assembled file and the stored blob."""
 
@@ -94,11 +94,17 @@ class Footprint:
         num_parameters: The model's trainable parameters.
         topk_fraction: The fraction of them that one update changes, or in a public run one round of aggregates.
         state_bytes: The size of one saved training state, or None for a node that does not train.
+        is_public: Whether the run is public.
+        is_guest: Whether the node is a guest of such a run.
+        num_fragments: The number of parts in which guests send the model.
     """
 
     num_parameters: int
     topk_fraction: float
     state_bytes: int | None = None
+    is_public: bool = False
+    is_guest: bool = False
+    num_fragments: int = 1
 
     @property
     def initial_bytes(self) -> int:
@@ -112,11 +118,11 @@ class Footprint:
 
     def as_aggregate(self, num_aggregators: int) -> Footprint:
         """Return the footprint in a public run, whose nodes store and send aggregates instead of updates."""
-        return replace(self, topk_fraction=compute_aggregate_fraction(num_aggregators))
+        return replace(self, topk_fraction=compute_aggregate_fraction(num_aggregators), is_public=True)
 
     def get_budget_bytes(self, keep_gb: float) -> int:
         """Return the total size of the updates that a node with the option `keep-gb` stores."""
-        return max(round(keep_gb * 1e9), MIN_BUDGET_DELTAS * max_delta_bytes(self.num_parameters))
+        return max(round(keep_gb * 1e9), compute_min_budget_bytes(max_delta_bytes(self.num_parameters), self.is_public))
 
     def estimate_snapshot_bytes(self, num_updates: float = math.inf) -> int:
         """Estimate the size of a snapshot, assuming that each update changes a random set of parameters."""
@@ -125,28 +131,29 @@ class Footprint:
 
     def estimate_tail_bytes(self) -> int:
         """Estimate the largest size of the tail. A sealer seals when it reaches a limit in bytes or in updates."""
-        return min(SEAL_DELTAS * max_delta_bytes(self.num_parameters), SEAL_RECORDS * self.update_bytes)
+        seal_bytes = compute_seal_bytes(max_delta_bytes(self.num_parameters), self.is_public)
+        return min(seal_bytes, SEAL_RECORDS * self.update_bytes)
 
     def estimate_restore_bytes(self, num_updates: float, restore_gb: float) -> int:
         """Estimate the size of all restore points of a node with the option `restore-gb`."""
-        budget = Budget(round(restore_gb * 1e9), compute_max_sum_bytes(self.num_parameters))
+        budget = Budget(round(restore_gb * 1e9), compute_max_sum_bytes(self.num_parameters), self.is_guest)
         records_bytes = min(RECORD_BYTES * num_updates, budget.max_records_bytes)
         return round(budget.max_points * (self.estimate_snapshot_bytes(num_updates) + records_bytes))
 
     def estimate_resident_sums_bytes(self, num_updates: float) -> int:
         """Estimate the part of `estimate_folder_bytes` that an aggregator saves, by keeping its sums in memory."""
-        num_live_chunks = LIVE_COPIES * count_chunks(self.num_parameters)
-        num_resident_chunks = count_resident_chunks(self.num_parameters, is_aggregator=True)
-        resident_share = min(1.0, num_resident_chunks / num_live_chunks)
-        return round(resident_share * LIVE_COPIES * self.estimate_snapshot_bytes(num_updates))
+        return min(MAX_AGGREGATOR_BYTES, LIVE_COPIES * self.estimate_snapshot_bytes(num_updates))
 
     def estimate_folder_bytes(self, num_updates: float = math.inf, *, keep_gb: float | None = None) -> int:
         """Estimate the peak size of the node's folder, without restore points. Updates count only with `keep_gb`."""
         snapshot_bytes = self.estimate_snapshot_bytes(num_updates)
         num_bytes = self.initial_bytes + (SEALED_COPIES + LIVE_COPIES) * snapshot_bytes
         if self.state_bytes is not None:
-            # A worker keeps the merged weights in float32, and reads them from a snapshot that may be outdated.
-            num_bytes += max(self.initial_bytes, snapshot_bytes) + STATE_COPIES * self.state_bytes
+            num_states = 1 if self.is_guest and self.num_fragments > 1 else STATE_COPIES
+            num_bytes += num_states * self.state_bytes
+            if self.initial_bytes <= MAX_COPY_BYTES:
+                # A worker keeps the merged weights in float32, and reads them from a snapshot that may be outdated.
+                num_bytes += max(self.initial_bytes, snapshot_bytes)
         if keep_gb is not None:
             num_bytes += round(min(self.get_budget_bytes(keep_gb), num_updates * self.update_bytes))
         return max(num_bytes, DOWNLOAD_COPIES * self.initial_bytes)
@@ -174,9 +181,8 @@ def estimate_host_bytes(num_parameters: int, *, gpu_moment_bytes: int | None = N
 
 def estimate_aggregator_sum_bytes(num_parameters: int) -> int:
     """Estimate the most memory that an aggregator's sums take beyond `estimate_host_bytes`, which is during a seal."""
-    num_own_chunks = count_resident_chunks(num_parameters, is_aggregator=True)
-    num_usual_chunks = count_resident_chunks(num_parameters, is_aggregator=False)
-    return (num_own_chunks - num_usual_chunks) * CHUNK_COORDINATES * SUM_BYTES
+    num_compressed = max(0, LIVE_COPIES * num_parameters - MAX_RESIDENT_CHUNKS * CHUNK_COORDINATES)
+    return min(MAX_AGGREGATOR_BYTES, round(num_compressed * (BITMAP_BYTES + VALUE_BYTES)))
 
 
 def check_initial_weights_fit(folder: Path, num_parameters: int) -> None:
@@ -235,10 +241,16 @@ def read_update_settings(genesis: Genesis) -> UpdateSettings:
         raise InvalidData(f"the run's config is invalid: {error}") from error
 
 
-def read_footprint(genesis: Genesis, state_bytes: int | None = None) -> Footprint:
+def read_footprint(genesis: Genesis, state_bytes: int | None = None, *, is_guest: bool = False) -> Footprint:
     """Return the footprint of a node of this run. `state_bytes` is None if it does not train."""
     settings = read_update_settings(genesis)
-    footprint = Footprint(genesis.num_coordinates, settings.topk_fraction, state_bytes)
+    footprint = Footprint(
+        genesis.num_coordinates,
+        settings.topk_fraction,
+        state_bytes,
+        is_guest=is_guest,
+        num_fragments=genesis.num_fragments,
+    )
     return footprint.as_aggregate(TYPICAL_AGGREGATORS) if genesis.is_public else footprint
 
 
@@ -250,6 +262,7 @@ def check_join(
     config: NodeConfig,
     changes: Settings = UNCHANGED,
     history_bytes: int = 0,
+    is_guest: bool = False,
 ) -> None:
     """Check that this machine can hold a node of a run. Training and scoring check their own memory.
 
@@ -258,12 +271,13 @@ def check_join(
         config: The node's options, which include its disk budgets.
         changes: The settings that replace the run's first ones.
         history_bytes: The size of the history that the node has yet to download.
+        is_guest: Whether the node is a guest of a public run, which needs less.
 
     Raises:
         StoreFull: The disk is too small.
         InsufficientMemory: The memory is too small even for a node that does not train.
     """
-    footprint = read_footprint(genesis, state_bytes)
+    footprint = read_footprint(genesis, state_bytes, is_guest=is_guest)
     num_updates = SHORT_RUN_UPDATES
     settings = Settings.initial(genesis).apply(changes)
     if settings.budget_tokens is not None and settings.round_tokens is not None:

@@ -26,6 +26,8 @@ from spikemesh.run.costs.capacity import (
     read_footprint,
     read_update_settings,
 )
+from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import will_be_guest
 from spikemesh.swarm.crdt import Roster
 from spikemesh.swarm.crdt.aggregates import (
     DAYS_PER_MONTH,
@@ -122,7 +124,14 @@ class Costs(NamedTuple):
         return " and ".join(parts)
 
 
-def estimate_costs(roster: Roster, config: NodeConfig, training: TrainingUsage | None, history_bytes: int = 0) -> Costs:
+def estimate_costs(
+    roster: Roster,
+    config: NodeConfig,
+    training: TrainingUsage | None,
+    history_bytes: int = 0,
+    *,
+    is_guest: bool = False,
+) -> Costs:
     """Estimate the costs of a node with these options. Members are assumed to train as fast as it does.
 
     A member sends as much as it receives, its own updates included.
@@ -130,9 +139,10 @@ def estimate_costs(roster: Roster, config: NodeConfig, training: TrainingUsage |
     Args:
         training: None if the node does not train.
         history_bytes: The size of the history when the node joins.
+        is_guest: Whether the node is a guest of a public run.
     """
     genesis = roster.genesis
-    footprint = read_footprint(genesis, None if training is None else training.state_bytes)
+    footprint = read_footprint(genesis, None if training is None else training.state_bytes, is_guest=is_guest)
     disk_bytes = LOG_BYTES + footprint.estimate_folder_bytes(keep_gb=config.keep_gb)
     disk_bytes += footprint.estimate_restore_bytes(math.inf, config.restore_gb)
     growth_bytes = compute_growth_bytes(roster)
@@ -208,7 +218,8 @@ def describe_usage(
     can_generate: bool = False,
 ) -> Notice:
     """Return the statement of `estimate_costs` for the node in `folder`, whose model may be able to write text."""
-    costs = estimate_costs(roster, config, training, history_bytes)
+    is_guest = will_be_guest(RunFolder(folder), roster)
+    costs = estimate_costs(roster, config, training, history_bytes, is_guest=is_guest)
     memory = f"about {format_bytes(costs.memory_bytes)}"
     if costs.gpu_bytes:
         memory += f" besides the GPU's libraries, and {format_bytes(costs.gpu_bytes)} on the GPU"

@@ -62,8 +62,8 @@ class RestoreKeeper:
         self._folder = folder
         self._context = context
         self._ledger = context.ledger
-        max_sum_bytes = compute_max_sum_bytes(self._ledger.num_coordinates, self._ledger.sums.buffers.max_bytes)
-        self._budget = Budget(budget_bytes, max_sum_bytes)
+        self._budget_bytes = budget_bytes
+        self._max_sum_bytes = compute_max_sum_bytes(self._ledger.num_coordinates, self._ledger.sums.buffers.max_bytes)
         self._start_s = context.clock.boottime_s()
         self._started_empty = len(context.ledger.records) == 0
         self._last_numbers = () if last_stats is None else last_stats.restore_point_numbers
@@ -72,6 +72,11 @@ class RestoreKeeper:
         with contextlib.suppress(OSError):
             remove_temp_files(folder / FOLDER_NAME)
         context.ledger.before_change = self._keep_old_model
+
+    @property
+    def _budget(self) -> Budget:
+        is_guest = self._ledger.genesis.is_public and not self._context.is_member
+        return Budget(self._budget_bytes, self._max_sum_bytes, is_guest)
 
     async def run(self) -> None:
         """Report damaged points, and then save one whenever it is due. Run until canceled."""

@@ -111,10 +111,12 @@ class Budget:
     Attributes:
         total_bytes: The budget that the user has set. 0 turns restore points off.
         max_sum_bytes: The size of the largest possible sum of updates.
+        is_guest: Whether to keep no points if the budget is too small. The members' points protect a public run.
     """
 
     total_bytes: int
     max_sum_bytes: int
+    is_guest: bool = False
 
     @property
     def periods_s(self) -> tuple[int, ...]:
@@ -125,7 +127,9 @@ class Budget:
 
     @property
     def max_points(self) -> int:
-        return MAX_PINS + POINTS_PER_PERIOD * len(self.periods_s) if self.total_bytes else 0
+        num_points = MAX_PINS + POINTS_PER_PERIOD * len(self.periods_s)
+        fits = num_points * (self.max_sum_bytes + MIN_RECORDS_BYTES) <= self.total_bytes
+        return num_points if fits or (self.total_bytes and not self.is_guest) else 0
 
     @property
     def max_records_bytes(self) -> int:

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import itertools
 import math
+import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache, partial
@@ -23,15 +25,14 @@ from spikemesh.errors import StoreCorrupt
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES, decode_chunk, encode_chunk
 from spikemesh.swarm.crdt import Accumulator, ArrayChunk, BlobRef, Chunk
 from spikemesh.swarm.crdt.accumulator import ChunkValues, get_zero_chunk
-from spikemesh.utils.coordinates import Vector, compute_chunk_sizes, count_chunks
+from spikemesh.utils.coordinates import Vector, compute_chunk_sizes
 from spikemesh.utils.files.scratch import Blob, Scratch
 
 MAX_RESIDENT_CHUNKS = 256
 """A pool keeps this many chunks (128 MiB) in memory, so the sums of a small model never reach the disk."""
 
-AGGREGATOR_COPIES = 2
-MAX_AGGREGATOR_CHUNKS = 16_384
-"""An aggregator also keeps in memory its sum and the one that it seals, but at most 8 GiB in all.
+MAX_AGGREGATOR_BYTES = 6_500_000_000
+"""An aggregator keeps further chunks in memory, compressed, up to this size. That holds a billion parameters' sum.
 
 It runs day and night, and would otherwise wear its disk out by writing the whole sum in every round.
 """
@@ -44,29 +45,27 @@ MAX_POOL_BYTES = 1 << 42
 CACHED_TILES = 4
 
 
-def count_resident_chunks(num_coordinates: int, *, is_aggregator: bool) -> int:
-    """Return the most chunks that a node keeps in memory."""
-    if not is_aggregator:
-        return MAX_RESIDENT_CHUNKS
-    return min(MAX_RESIDENT_CHUNKS + AGGREGATOR_COPIES * count_chunks(num_coordinates), MAX_AGGREGATOR_CHUNKS)
-
-
 class ChunkPool:
-    """Holds chunks in memory up to a limit, and the rest compressed in fixed-size regions of one temporary file.
+    """Holds chunks in memory up to a limit, and the rest compressed: in memory or in regions of one temporary file.
 
     A region is reused once its chunk has been garbage collected, so every accumulator stays valid for as long as a
-    thread refers to it. The pool is thread-safe without a lock. A lock could deadlock, because the finalizer that frees
-    a region can run at any point in any thread, even in one that holds the lock.
+    thread refers to it. The pool is thread-safe. The finalizer that frees a chunk takes no lock, because it can run at
+    any point in any thread, even in one that holds the lock.
 
     Args:
         folder: A folder on the disk to use. None stands for the system's folder for temporary files.
 
     Attributes:
-        max_resident: The most chunks to hold in memory. Changing it affects only the chunks that are added later.
+        max_resident: The most chunks to hold uncompressed.
+        max_compressed_bytes: The memory for compressed chunks. Changing it affects only those that are added later.
     """
 
     def __init__(self, folder: Path | None) -> None:
         self.max_resident = MAX_RESIDENT_CHUNKS
+        self.max_compressed_bytes = 0
+        self._compressed_bytes = 0
+        self._freed_sizes = deque[int]()
+        self._counting = threading.Lock()  # Finalizers never take it.
         self._folder = folder
         self._resident = weakref.WeakSet[ArrayChunk]()
         self._free_regions = list[int]()
@@ -82,17 +81,30 @@ class ChunkPool:
         if len(self._resident) < self.max_resident:
             self._resident.add(chunk)
             return chunk
+        data = encode_chunk(values)
+        if self._reserve_memory(len(data)):
+            compressed = _CompressedChunk(data, len(values), chunk.digest)
+            weakref.finalize(compressed, self._freed_sizes.append, len(data)).atexit = False
+            return compressed
         try:
             region = self._free_regions.pop()
         except IndexError:
             region = next(self._new_regions)
-        data = encode_chunk(values)
         file = self._file
         spilled = _SpilledChunk(file, region * REGION_BYTES, BlobRef.describe(data), len(values), chunk.digest)
         finalizer = weakref.finalize(spilled, self._free_regions.append, region)
         finalizer.atexit = False
         file.write(spilled.offset, data)
         return spilled
+
+    def _reserve_memory(self, num_bytes: int) -> bool:
+        with self._counting:
+            while self._freed_sizes:
+                self._compressed_bytes -= self._freed_sizes.pop()
+            fits = self._compressed_bytes + num_bytes < self.max_compressed_bytes
+            if fits:
+                self._compressed_bytes += num_bytes
+            return fits
 
     def open_sealed(
         self, num_coordinates: int, chunks: Sequence[BlobRef], read_blob: Callable[[bytes], Blob]
@@ -112,6 +124,19 @@ class ChunkPool:
         """Return an equal accumulator that no longer reads blobs, which a newer manifest would delete."""
         chunks = (self.add(chunk.values) if isinstance(chunk, EncodedChunk) else chunk for chunk in accumulator.chunks)
         return replace(accumulator, chunks=tuple(chunks))
+
+
+@dataclass(frozen=True, eq=False)
+class _CompressedChunk:
+    """An encoded chunk in memory. `size` and `digest` describe its values."""
+
+    data: bytes
+    size: int
+    digest: bytes
+
+    @property
+    def values(self) -> ChunkValues:
+        return decode_chunk(self.data, self.size)
 
 
 @dataclass(frozen=True, eq=False)

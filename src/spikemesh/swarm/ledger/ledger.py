@@ -63,6 +63,10 @@ BUDGET_BYTES = 4 << 30
 MIN_BUDGET_DELTAS = 16
 """A node's budget is raised if necessary, so that it holds this many deltas of the maximum size."""
 
+PUBLIC_BUDGET_BYTES = 4_000_000_000
+MIN_PUBLIC_BUDGET_DELTAS = 4
+"""In a public run, it is raised above this size only for this many. Aggregates are far smaller than the maximum."""
+
 MAX_BLOBS_AT_START = 16_384
 """A starting node cleans up its store only if that has at most this many blobs, so that it starts quickly.
 
@@ -71,6 +75,14 @@ MAX_BLOBS_AT_START = 16_384
 
 NUM_COUNTED_AT_START = 1024
 """A starting node with a larger store looks for only this many of the archive's newest deltas."""
+
+
+def compute_min_budget_bytes(delta_bytes: int, is_public: bool) -> int:
+    """Return the smallest disk budget in a run whose largest delta has `delta_bytes`."""
+    budget_bytes = MIN_BUDGET_DELTAS * delta_bytes
+    if is_public:
+        return min(budget_bytes, max(PUBLIC_BUDGET_BYTES, MIN_PUBLIC_BUDGET_DELTAS * delta_bytes))
+    return budget_bytes
 
 
 class Ledger:
@@ -113,7 +125,7 @@ class Ledger:
         self.num_coordinates = genesis.num_coordinates
         self.sums = StoredSums(store, genesis)
         self.max_delta_bytes = max_delta_bytes(self.num_coordinates) + self.sums.buffers.max_bytes
-        self.budget_bytes = max(budget_bytes, MIN_BUDGET_DELTAS * self.max_delta_bytes)
+        self.budget_bytes = max(budget_bytes, compute_min_budget_bytes(self.max_delta_bytes, genesis.is_public))
         self.index = PageIndex(run_id, lambda digest: store.blobs.get(digest), store.history_keys)
         self.before_change: Callable[[Replica, Review], None] = lambda old, review: None
         self.hold: Notice | None = None

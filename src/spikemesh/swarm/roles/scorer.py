@@ -32,6 +32,9 @@ POINTS_PER_BUDGET = 32
 MAX_PERIOD_S = 3600.0
 """A point is due after each such fraction of the budget, and after this time if the model has been trained since."""
 
+PERIOD_COORDINATES = 200_000_000
+"""A larger model has a longer period. Each point takes a seal, for which all nodes write the whole sum to disk."""
+
 REST_RATIO = 9
 FINAL_REST_RATIO = 1
 """After scoring, a node rests for this many times the CPU time that it took, which is then a tenth of one core.
@@ -41,6 +44,11 @@ The rest is shorter once the budget is spent. Only a few late updates follow the
 
 POLL_S = 0.5
 RETRY_S = 60.0
+
+
+def compute_period_s(num_coordinates: int) -> float:
+    """Return the time after which a point is due, however little of the budget has been spent."""
+    return MAX_PERIOD_S * max(1.0, num_coordinates / PERIOD_COORDINATES)
 
 
 class _Stopped(Exception):
@@ -133,7 +141,7 @@ class Scorer:
             return False
         if not scored_tokens and self._ledger.genesis.is_public:  # Its page should show a loss from the start.
             return True
-        if records.is_budget_spent or now_s - self._scored_at_s >= MAX_PERIOD_S:
+        if records.is_budget_spent or now_s - self._scored_at_s >= compute_period_s(self._ledger.num_coordinates):
             return True
         return POINTS_PER_BUDGET * num_tokens // budget > POINTS_PER_BUDGET * scored_tokens // budget
 

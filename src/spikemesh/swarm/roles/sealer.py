@@ -24,17 +24,11 @@ from spikemesh.swarm.crdt import BlobRef, Buffers, Manifest, RecordSet, ResetRef
 from spikemesh.swarm.crdt.curve import Curve, CurvePoint, extend_curve, get_scored_tokens
 from spikemesh.swarm.crdt.sealing import make_manifest, seal
 from spikemesh.swarm.identity import Identity
-from spikemesh.swarm.ledger.ledger import MIN_BUDGET_DELTAS, Ledger
+from spikemesh.swarm.ledger.ledger import Ledger, compute_min_budget_bytes
 from spikemesh.swarm.sync.backend import NodeContext
 
-SEAL_DELTAS = MIN_BUDGET_DELTAS // 2
-"""The tail is sealed once it is larger than this many deltas of the maximum size.
-
-That is half of the smallest disk budget, so every node has room for the updates that arrive during a seal.
-"""
-
 SEAL_RECORDS = 1024
-"""The tail is also sealed once it has this many records, however small their deltas are."""
+"""The tail is sealed once it has this many records, however small their deltas are."""
 
 POLL_S = 1.0
 MIN_INTERVAL_S = 10.0
@@ -193,10 +187,19 @@ class Sealer:
             waited_s += MIN_INTERVAL_S
 
 
+def compute_seal_bytes(delta_bytes: int, is_public: bool) -> int:
+    """Return the size above which the tail is sealed, in a run whose largest delta has `delta_bytes`.
+
+    That is half of the smallest disk budget, so every node has room for the updates that arrive during a seal.
+    """
+    return compute_min_budget_bytes(delta_bytes, is_public) // 2
+
+
 def is_seal_due(ledger: Ledger) -> bool:
     """Return whether the tail is large enough to be sealed, or has a branch that waits for a sealer to average it."""
     records = ledger.records
-    is_large = records.tail_bytes > SEAL_DELTAS * ledger.max_delta_bytes or len(records.tail) >= SEAL_RECORDS
+    max_tail_bytes = compute_seal_bytes(ledger.max_delta_bytes, ledger.genesis.is_public)
+    is_large = records.tail_bytes > max_tail_bytes or len(records.tail) >= SEAL_RECORDS
     return is_large or bool(records.waiting)
 
 

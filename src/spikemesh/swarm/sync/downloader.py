@@ -171,11 +171,13 @@ class Downloader:
         *,
         ask_others: bool = True,
         cache: PartCache | None = None,
+        in_memory: bool = False,
     ) -> Blob:
         """Download a blob and verify its hash.
 
         With `ask_others`, some random peers and all buckets are asked as well if `sources` do not deliver. `cache`
-        keeps the parts of a large blob for the next attempt, instead of this node's cache in memory.
+        keeps the parts of a large blob for the next attempt, instead of this node's cache in memory. `in_memory` spares
+        the disk a blob that the node will not store.
 
         Raises:
             TransportError: Nobody delivered the blob.
@@ -201,6 +203,7 @@ class Downloader:
             cache=cache or self._part_cache,
             downlink=self.downlink,
             folder=self._folder,
+            in_memory=in_memory,
             is_trusted=self._peers.is_member,
             search=search,
         )
@@ -263,6 +266,7 @@ async def fetch_blob(
     cache: PartCache | None = None,
     downlink: Downlink | None = None,
     folder: Path | None = None,
+    in_memory: bool = False,
     is_trusted: MemberCheck = lambda peer_id: False,
     search: SourceSearch | None = None,
 ) -> Blob:
@@ -277,6 +281,7 @@ async def fetch_blob(
         downlink: The speed estimate and the list of slow peers, shared between downloads.
         folder: The folder for the temporary file in which a large blob is assembled.
         is_trusted: Returns whether to prefer a peer's word on the hashes of a large blob's parts.
+        in_memory: Whether to assemble a large blob in memory instead.
         search: Finds further sources for a guest of a public run, if `sources` are busy.
 
     Raises:
@@ -289,7 +294,7 @@ async def fetch_blob(
         cache = cache or MemoryPartCache(max_bytes=0)  # It keeps nothing.
         make_download = MultipartDownload if search is None else partial(RelayedDownload, search)
         download = make_download(
-            transport, digest, num_bytes, cache, errors, folder, downlink.slow_peers, downlink.transfers
+            transport, digest, num_bytes, cache, errors, folder, downlink.slow_peers, downlink.transfers, in_memory
         )
         data = await download.fetch(sources, is_trusted)
     else:

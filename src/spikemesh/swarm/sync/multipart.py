@@ -154,6 +154,7 @@ class MultipartDownload:
         folder: Path | None,
         slow_peers: set[bytes],
         transfers: Transfers,
+        in_memory: bool = False,
     ) -> None:
         self._transport = transport
         self._digest = digest
@@ -163,7 +164,7 @@ class MultipartDownload:
         self._slow_peers = slow_peers
         self._transfers = transfers
         self._senders = set[bytes]()  # The peers that have delivered a part.
-        self._buffer = Scratch(num_bytes, folder)
+        self._buffer = Scratch(num_bytes, folder, in_memory=in_memory)
 
     async def fetch(self, sources: Sequence[PeerAddress], is_trusted: MemberCheck) -> Blob | None:
         """Return the blob, or return None after appending the reasons for the failure to `errors`.

@@ -14,6 +14,9 @@ from spikemesh.utils.system.folders import get_temp_folder
 MAX_HEAP_BYTES = 4 << 20
 """Data up to this size is held in memory, and larger data in a file."""
 
+MAX_COPY_BYTES = 4_000_000_000
+"""Larger data is computed again instead of being cached in a file, which would not stay in the system's memory."""
+
 Blob = bytes | memoryview
 """Immutable bytes. Above `MAX_HEAP_BYTES`, they are usually a memory-mapped file, which the OS can page out."""
 
@@ -32,14 +35,15 @@ class Scratch:
     Args:
         max_bytes: An upper bound on the buffer's size.
         folder: A folder on the disk to use. None stands for `get_temp_folder()`.
+        in_memory: Whether to hold even a large buffer in memory.
 
     Raises:
         StoreError: If the file cannot be created, written or read. A full disk raises `StoreFull`.
     """
 
-    def __init__(self, max_bytes: int, folder: Path | None) -> None:
+    def __init__(self, max_bytes: int, folder: Path | None, *, in_memory: bool = False) -> None:
         self._folder = folder or get_temp_folder()
-        self._memory = memoryview(bytearray(max_bytes)) if max_bytes <= MAX_HEAP_BYTES else None
+        self._memory = memoryview(bytearray(max_bytes)) if in_memory or max_bytes <= MAX_HEAP_BYTES else None
         if self._memory is None:
             with os_errors("writing a temporary file in", self._folder):
                 file = tempfile.TemporaryFile(buffering=0, suffix=TEMP_SUFFIX, dir=self._folder)  # noqa: SIM115
@@ -71,8 +75,8 @@ class Scratch:
             return map_file(self._fd)
 
     def view(self, offset: int, length: int) -> Blob:
-        """Return a range that has been written and will not change. A large range is not copied."""
-        if length <= MAX_HEAP_BYTES:
+        """Return a range that has been written and will not change. A large range of a file is not copied."""
+        if length <= MAX_HEAP_BYTES or self._memory is not None:
             return self.read(offset, length)
         with os_errors("reading a temporary file in", self._folder):
             return map_file(self._fd)[offset : offset + length]

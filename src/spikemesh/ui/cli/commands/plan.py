@@ -320,7 +320,8 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "host memory", f"{with_gpu} with a GPU, {on_cpu} on a CPU, {following} without training"
     title = get_sealer_title(is_public=plan.scenario.is_public)
     scoring = format_bytes(size.scoring_bytes)
-    yield f"  {title.plural}", f"{scoring} more while they score the validation set, which needs torch"
+    where = "" if plan.aggregator is None else " on a CPU"
+    yield f"  {title.plural}", f"{scoring} more while they score the validation set{where}, which needs torch"
     yield "disk", f"{format_bytes(plan.disk_bytes)}, or {format_bytes(plan.follower_disk_bytes)} without training"
     yield "  restore points", format_bytes(plan.restore_bytes)
     dataset = plan.scenario.dataset

@@ -143,6 +143,7 @@ def iter_aggregator_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     assert plan.aggregator_disk_bytes is not None
     disk = format_bytes(plan.aggregator_disk_bytes)
     yield "disk", f"{disk}, of which up to {format_bytes(aggregator.scratch_bytes)} for updates that arrive early"
+    yield "  written per day", f"{format_bytes(aggregator.written_bytes_per_day)} in a long run, without those updates"
 
 
 def iter_public_advice(plan: RunPlan) -> Iterator[str]:

@@ -152,7 +152,7 @@ def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     from spikemesh.lm.registry import has_family
     from spikemesh.lm.worker import TrainingSetup, plan_device
     from spikemesh.run.costs.capacity import check_join
-    from spikemesh.run.keys import load_identity
+    from spikemesh.run.keys import load_identity, will_be_guest
     from spikemesh.run.merged_weights import read_records
 
     if run.is_running:  # Its own memory would count as unavailable.
@@ -161,9 +161,11 @@ def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     training = None
     if config.train and has_family(genesis) and not missing_packages("train"):
         training = plan_device(TrainingSetup(config=config), genesis)
+    is_guest = genesis.is_public and will_be_guest(run, read_records(run.path).roster)
     if genesis.is_public and (identity := load_identity(run)):
         roster = read_records(run.path).roster
         if identity.id in roster.sealers:  # Even without training, this node needs the model's code and text.
             make_screening_model(genesis, config, is_aggregator=True, settings=roster.settings)
-    check_join(run.path, genesis, state_bytes=training.state_bytes if training else None, config=config)
+    state_bytes = training.state_bytes if training else None
+    check_join(run.path, genesis, state_bytes=state_bytes, config=config, is_guest=is_guest)
     yield ok("capacity", f"the memory and the disk suffice to {'train' if training else 'store'} this run's model")
