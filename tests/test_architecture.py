@@ -167,7 +167,7 @@ LAYERS: Mapping[str, Layer] = {
         "messages know neither side", "swarm.crdt swarm.codec swarm.sync swarm.transport", "msgspec"
     ),
     "public.fragments": _layer("fragments are plain arithmetic", "utils.coordinates"),
-    "public.signs": _layer("a format needs only arrays", "utils.files", "numpy"),
+    "public.signs": _layer("a format needs only arrays", "utils.files utils.coordinates", "numpy"),
     "public.limits": _layer("the limits are plain arithmetic", "swarm.crdt swarm.codec public.protocol"),
     "public.reasons": _layer("`status` must start quickly"),
     "public.screening": _layer(

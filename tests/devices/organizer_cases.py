@@ -15,6 +15,7 @@ import pytest
 import torch
 
 import spikemesh
+from spikemesh.diloco.outer.layout import ParameterVector
 from spikemesh.errors import InsufficientMemory
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.public import build_screening_model
@@ -64,14 +65,14 @@ def test_aggregator_scores_its_one_copy_like_a_cpu_until_the_card_fails(trouble:
 
 def test_aggregator_reads_its_gradient_under_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     gradient = make_model().compute_gradient(THETA)
-    copy = torch.Tensor.to
+    read = ParameterVector.__getitem__
     was_locked = []
 
-    def watch_copy(*arguments: Any) -> torch.Tensor:
+    def watch_read(*arguments: Any) -> np.ndarray:
         was_locked.append(room.PRODUCTS_LOCK.locked())
-        return copy(*arguments)
+        return read(*arguments)
 
-    monkeypatch.setattr(torch.Tensor, "to", watch_copy)
+    monkeypatch.setattr(ParameterVector, "__getitem__", watch_read)
     assert gradient[:].any() and was_locked and all(was_locked)
 
 
@@ -105,7 +106,7 @@ def test_eval_takes_the_card_for_much_work_unless_that_fails(
     path = make_reference_model(PRESET.family).module.save_pretrained(tmp_path / "model")
     text = tmp_path / "text.txt"
     text.write_bytes(TEXT)
-    monkeypatch.setattr("spikemesh.lm.train.gpu.scoring.GPU_PART_TOKENS", 32)
+    monkeypatch.setattr("spikemesh.lm.train.evaluation.GPU_PART_TOKENS", 32)
 
     def evaluate(device: str) -> tuple[float, bool]:
         before = process.num_products

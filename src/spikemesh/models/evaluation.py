@@ -213,10 +213,10 @@ def _score(
         return score_documents(runtime, documents, progress)
 
     require_extras("train", what="computing this model")
+    from spikemesh.lm.train import evaluation
     from spikemesh.lm.train.device import require_device
     from spikemesh.lm.train.failures import explain_out_of_memory
     from spikemesh.lm.train.gpu import room
-    from spikemesh.lm.train.gpu import scoring as evaluation
     from spikemesh.lm.train.gpu.faults import explain_lost_gpu
     from spikemesh.lm.train.step import DeviceModel
 

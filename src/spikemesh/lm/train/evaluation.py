@@ -31,13 +31,24 @@ MAX_PART_TOKENS = 512
 MAX_PART_COST = 1 << 35
 MAX_BATCH_TOKENS = 2048
 """Text is scored in parts, between which that can be stopped. The cost of a part is its tokens times the parameters."""
+GPU_PART_TOKENS = 1024
+MAX_GPU_BATCH_TOKENS = 8192
+MAX_GPU_BATCH_LOGITS = 1 << 26
+"""The same on a GPU, where a pass takes about as long for one short sequence as for many."""
+
+
+def make_scoring_plan(device: str, *, fused: bool = False) -> DevicePlan:
+    """Return the plan for `score_documents`. It has float32 on any device, so that all machines find the same loss."""
+    return DevicePlan(
+        device=device, micro_batch=EVAL_BATCH_SIZE if device == "cpu" else 4 * EVAL_BATCH_SIZE, fused=fused
+    )
 
 
 def load_on_cpu(family: Family, theta: Vector) -> DeviceModel:
     """Return a model in float32 on the CPU, whose losses every machine can reproduce."""
     require_memory(4 * family.num_parameters, "this model")
     with explain_out_of_memory("the model's weights"):
-        return DeviceModel(family, load_module(family, theta), DevicePlan(micro_batch=EVAL_BATCH_SIZE))
+        return DeviceModel(family, load_module(family, theta), make_scoring_plan("cpu"))
 
 
 def score_documents(
@@ -49,23 +60,30 @@ def score_documents(
     sees only one token of the text before those, after its BOS if it has one.
     """
     family = model.family
-    max_tokens = min(MAX_BATCH_TOKENS, MAX_PART_COST // family.num_parameters)
+    if model.plan.device == "cpu":
+        max_tokens = min(MAX_BATCH_TOKENS, MAX_PART_COST // family.num_parameters)
+        part_tokens = max(MIN_PART_TOKENS, min(MAX_PART_TOKENS, max_tokens))
+    else:
+        max_tokens = min(MAX_GPU_BATCH_TOKENS, MAX_GPU_BATCH_LOGITS // family.vocab_size)
+        part_tokens = GPU_PART_TOKENS
     if family.is_recurrent:
-        seq_len = max(MIN_PART_TOKENS, min(MAX_PART_TOKENS, max_tokens))
+        seq_len = part_tokens
     waiting: list[Tokens] = []  # Sequences that need no state are batched, even if they are from several documents.
 
     def score_text(blocks: Iterator[Tokens]) -> float:
         total_nats = 0.0
         state = None
         for sequence in _iter_sequences(blocks, family, seq_len):
-            if family.is_recurrent:
+            is_whole_document = state is None and len(sequence) <= seq_len
+            if family.is_recurrent and not is_whole_document:
                 nats, state, _ = compute_losses(forward, model.upload(torch.from_numpy(sequence)[None]), state)
                 total_nats += nats.sum().item()
             else:
+                padded_tokens = (len(waiting) + 1) * (max(map(len, [sequence, *waiting])) - 1)
+                if padded_tokens > max_tokens:
+                    total_nats += _sum_nats(model, waiting)
+                    waiting.clear()
                 waiting.append(sequence)
-            if len(waiting) >= max_tokens // seq_len:
-                total_nats += _sum_nats(model, waiting)
-                waiting.clear()
             progress.advance(0)
         return total_nats
 

@@ -20,8 +20,8 @@ from spikemesh.lm.assigned.text import Window
 from spikemesh.lm.family import Family, build_module
 from spikemesh.lm.tokenizer import Tokens
 from spikemesh.lm.train.config import DevicePlan
+from spikemesh.lm.train.evaluation import make_scoring_plan, score_documents
 from spikemesh.lm.train.failures import explain_out_of_memory
-from spikemesh.lm.train.gpu.scoring import make_scoring_plan, score_documents
 from spikemesh.lm.train.step import Batch, DeviceModel
 from spikemesh.utils.coordinates import ChangeFinder, Vector
 from spikemesh.utils.coordinates.arrays import NUMPY, Arrays
