@@ -39,8 +39,8 @@ CHANGE_PER_STEP = 0.85
 MIN_FUSED_MICRO_BATCH = 8
 """The smallest micro-batch at which the fused kernels read memory efficiently.
 
-They store activations as [neurons, tokens, sequences], and read eight tokens of a neuron at once. With 8 sequences of
-16-bit values, that is a cache line of 128 bytes.
+They store activations as [neurons, tokens, sequences], and read four tokens of a neuron at once. With 8 sequences of
+16-bit values, that is a whole burst of 64 bytes.
 """
 
 

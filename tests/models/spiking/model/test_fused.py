@@ -73,7 +73,7 @@ def test_step_equals_that_of_the_plain_modules(name: str, tokens: npt.NDArray[np
 def identify(kernel: str, arguments: Mapping[str, object]) -> FusedOp | None:
     """Return the operation that launches a kernel. The neurons are recognized by their forward kernel."""
     if kernel != "neurons.forward":
-        return {"recurrence": FusedOp.RECURRENCE, "copy_head": FusedOp.COPY_HEAD}.get(kernel.partition(".")[0])
+        return {"recurrence": FusedOp.RECURRENCE, "loss": FusedOp.COPY_HEAD}.get(kernel.partition(".")[0])
     if arguments["taps"] is not None:
         return FusedOp.INPUT_NEURONS
     return FusedOp.HIDDEN_NEURONS if arguments["gate"] is None else FusedOp.GATED_NEURONS

@@ -14,6 +14,7 @@ from tests.support.ptx.instructions.decoding import (
     count_bits,
     decodes,
     elementwise,
+    find_conversions,
     find_dtype,
     uniform,
 )
@@ -121,6 +122,17 @@ def compare(operands: Operands, name: str, kind: str) -> Effect:
 @decodes(rf"cvt(?:\.rn)?\.(?P<result>f32|f64|b?f16)\.(?P<source>{INTEGER}|{FLOAT})")
 def convert(operands: Operands, result: str, source: str) -> Effect:
     return elementwise(lambda x: x, operands, result, [source])
+
+
+@decodes(r"cvt\.rn\.(?P<kind>b?f16)x2\.f32")
+def convert_pair(operands: Operands, kind: str) -> Effect:
+    """The first source goes into the upper half of the register."""
+    _, to_bits = find_conversions(kind)
+
+    def pack(upper: Array, lower: Array) -> Array:
+        return to_bits(upper).astype(np.uint32) << 16 | to_bits(lower)
+
+    return elementwise(pack, operands, "b32", ["f32", "f32"])
 
 
 ROUNDINGS: dict[str, Function] = {"rni": np.rint, "rzi": np.trunc, "rmi": np.floor, "rpi": np.ceil}

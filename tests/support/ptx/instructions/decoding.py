@@ -80,7 +80,7 @@ def find_dtype(kind: str) -> np.dtype:
 
 
 @cache
-def _find_conversions(kind: str) -> tuple[Callable[[Array], Array], Callable[[Array], Array]]:
+def find_conversions(kind: str) -> tuple[Callable[[Array], Array], Callable[[Array], Array]]:
     """Return the functions from bits to numbers, and from numbers back to the integers that a register can take."""
     if kind == "bf16":  # NumPy lacks this type, which is the upper half of a float32.
         return lambda bits: (bits.astype(np.uint32) << 16).view(np.float32), _round_to_bfloat16
@@ -103,7 +103,7 @@ def make_reader(operand: Register | Negated | int, kind: str) -> Reader:
         return lambda threads: ~read(threads)
     num_bits = count_bits(kind)
     register = Register("constant", num_bits, operand) if isinstance(operand, int) else operand
-    to_numbers, _ = _find_conversions(kind)
+    to_numbers, _ = find_conversions(kind)
     if register.num_bits == num_bits:
         return lambda threads: to_numbers(threads.registers[register])
     return lambda threads: to_numbers(threads.registers[register].astype(UNSIGNED[num_bits]))
@@ -113,7 +113,7 @@ def elementwise(function: Callable[..., Array], operands: Operands, result: str,
     """Return the effect `operands[0] = function(*operands[1:])`, given the kinds of the result and of the sources."""
     destination = operands[0]
     readers = [make_reader(operand, kind) for operand, kind in zip(operands[1:], sources, strict=True)]
-    _, to_bits = _find_conversions(result)
+    _, to_bits = find_conversions(result)
 
     def effect(threads: Threads) -> None:
         threads.write(destination, to_bits(function(*[read(threads) for read in readers])))

@@ -56,7 +56,7 @@ class Shape(NamedTuple):
 
 
 DEFAULT_SHAPE = Shape()
-ALIGNED_SHAPE = Shape(length=36, batch_size=2, num_neurons=9, vocab_size=1104)
+ALIGNED_SHAPE = Shape(length=18, batch_size=2, num_neurons=9, vocab_size=1104)
 """Some kernels have a faster version for rows whose size is a multiple of 4."""
 
 

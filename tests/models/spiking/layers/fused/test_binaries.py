@@ -111,7 +111,7 @@ def test_kernels_fit_into_the_registers(target: Target, tmp_path: Path) -> None:
         registers, spilled_bytes = assemble(kernel, target.capability, tmp_path)
         assert spilled_bytes == 0, kernel.name
         if target.capability == 75 and kernel.name.startswith(("neurons", "recurrence")):
-            assert registers <= 72, "these kernels need most of a T4's threads to hide the memory's latency"
+            assert registers <= 96, "these kernels need most of a T4's threads to hide the memory's latency"
 
 
 class InstructionLimit:

@@ -18,7 +18,7 @@ from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.models.spiking.layers.fused.launch import count_blocks, launch
 
 AGES_PER_PROGRAM = 128
-STEPS_PER_PROGRAM = 32
+STEPS_PER_PROGRAM = 16
 
 
 def sum_votes(tokens: Tensor, weight: Tensor, decay: Tensor, shape: torch.Size) -> Tensor:

@@ -33,8 +33,8 @@ NUM_WARPS = 2
 """Small programs spread the few lanes of a small micro-batch over all of a GPU's multiprocessors."""
 BLOCK_SIZE = 32 * NUM_WARPS
 """Lanes per program. That is one per thread, which leaves the registers for the tokens that it loads in advance."""
-GROUP_SIZE = 8
-"""The tokens that a lane loads at once. In a batch of 8, their 16-bit values fill a cache line of 128 bytes."""
+GROUP_SIZE = 4
+"""The tokens that a lane loads at once. It holds two such groups, and more would take too many registers."""
 
 
 @dataclass(frozen=True, kw_only=True)
