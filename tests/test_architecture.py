@@ -274,7 +274,8 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "__init__": _layer(
         "importing the package must be cheap",
-        "checkpoint run diloco lm models models.spiking.model models.spiking.export api ui.display",
+        "checkpoint run diloco lm lm.tokenizer models models.spiking.model models.spiking.inference "
+        "models.spiking.export api ui.display ui.dashboard",
     ),
     "__main__": _layer("the entry point only starts the command line", "ui.cli"),
 }

@@ -6,9 +6,11 @@ from .checkpoint.report import MergeReport
 from .diloco.attached.swarm import Swarm, attach
 from .diloco.attached.transformers import SwarmCallback
 from .lm.family import Family, FamilyConfig
+from .lm.tokenizer.bpe import Tokenizer
 from .models.evaluation import Evaluation, evaluate
 from .models.generation import generate, watch
 from .models.spiking.export.export import export_hf
+from .models.spiking.inference.watch import SpikeTrace
 from .models.spiking.merging import merge, verify
 from .models.spiking.model.module import SpikingLM
 from .notices import Code, Notice
@@ -18,6 +20,7 @@ from .run.admin.steering import RunSettings
 from .run.handle import Run
 from .run.monitor.statistics import ValidationPoint
 from .run.restore.points import RestorePoint
+from .ui.dashboard import serve_dashboard, write_report
 from .ui.display.spike_figure import SpikeFigure
 
 __version__: str
@@ -39,9 +42,11 @@ __all__ = [
     "Run",
     "RunSettings",
     "SpikeFigure",
+    "SpikeTrace",
     "SpikingLM",
     "Swarm",
     "SwarmCallback",
+    "Tokenizer",
     "ValidationPoint",
     "attach",
     "create",
@@ -53,6 +58,8 @@ __all__ = [
     "join",
     "merge",
     "open",
+    "serve_dashboard",
     "verify",
     "watch",
+    "write_report",
 ]
