@@ -105,14 +105,17 @@ def write_merges() -> dict[str, Any]:
 def write_release(model: spikemesh.SpikingLM) -> None:
     """Write all files to the current folder."""
     torch.manual_seed(0)
-    expected = write_models(model) | write_merges()
-    Path("expected.json").write_bytes(msgspec.json.format(msgspec.json.encode(expected), indent=1) + b"\n")
+    write_json(Path("expected.json"), write_models(model) | write_merges())
 
 
-def check_is_anonymous(release: Path, scratch: Path) -> None:
+def write_json(path: Path, content: object) -> None:
+    path.write_bytes(msgspec.json.format(msgspec.json.encode(content), indent=1) + b"\n")
+
+
+def check_is_anonymous(release: Path, *secrets: str) -> None:
     """Exit if a file reveals something about this machine."""
     for path in release.rglob("*"):
-        for text in (scratch.name, f"{Path.home()}{os.sep}", str(ROOT.parents[1]), socket.gethostname()):
+        for text in (*secrets, f"{Path.home()}{os.sep}", str(ROOT.parents[1]), socket.gethostname()):
             # Random bytes would contain a very short name by chance.
             if path.is_file() and len(text) > 3 and text.encode() in path.read_bytes():
                 raise SystemExit(f"{path.relative_to(release)} contains {text}")
@@ -120,7 +123,7 @@ def check_is_anonymous(release: Path, scratch: Path) -> None:
 
 def main() -> None:
     target = ROOT / MINOR_VERSION
-    if target.exists():
+    if (target / "expected.json").exists():
         raise SystemExit(f"{target} exists. Delete it first, but only if that version has not been released.")
     with tempfile.TemporaryDirectory() as scratch_name:
         scratch = Path(scratch_name)
@@ -130,8 +133,8 @@ def main() -> None:
         os.environ["SPIKEMESH_PUBLIC_RELAYS"] = "none"
         with contextlib.chdir(release):
             write_release(train_model(scratch))
-        check_is_anonymous(release, scratch)
-        shutil.copytree(release, target)
+        check_is_anonymous(release, scratch.name)
+        shutil.copytree(release, target, dirs_exist_ok=True)
 
 
 if __name__ == "__main__":
