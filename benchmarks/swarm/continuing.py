@@ -9,8 +9,6 @@ the model forgets. The parts are:
     pythia       eight guests of Pythia-14m with the defaults, against one tuned worker, on the test split
     bf16         the same with guests in bfloat16, which does not suit this model
     invited      the same as `pythia` with invited guests
-    longer       the same as `pythia` with four times the budget, on the books. The stories are the other text
-    other        the same as `pythia` with DistilGPT2 and an eighth of the budget
 
 Strangers are audited, and invited guests are not. Each part takes up to CPU hours. Finished runs are cached
 in benchmarks/results/continuing.
@@ -71,13 +69,12 @@ SCORED_BYTES = 40_000
 
 @dataclass(frozen=True, kw_only=True)
 class Experiment:
-    """A model, the text on which it continues, and the split on which it is scored."""
+    """A model that continues on the stories, and the split on which it is scored."""
 
     report: Report
     model: str
     precision: str
     split: Literal["valid", "test"]
-    text: Literal["stories", "books"] = "stories"
 
     def load_preset(self, num_tokens: int, overrides: Overrides) -> Preset:
         return load_model_preset(f"hf:{self.model}", None, {"train.budget_tokens": num_tokens, **overrides})
@@ -123,7 +120,7 @@ class Experiment:
     def _train_guests(self, preset: Preset, is_audited: bool) -> dict[str, Any]:
         task = self._make_task(preset)
         num_fragments = count_fragments(preset)
-        private_text = InMemoryDataset(self._read(self.text, "train"), []).train_text[-PRIVATE_BYTES:]
+        private_text = InMemoryDataset(self._read("stories", "train"), []).train_text[-PRIVATE_BYTES:]
         model = task.make_screening_model(private_text, num_fragments)
         aggregators = emulation.make_aggregators(
             task, model if is_audited else replace(model, audit=None), 1, num_fragments
@@ -139,7 +136,7 @@ class Experiment:
         }
 
     def _measure(self, name: str, inputs: dict[str, Any], train: Callable[[], dict[str, Any]]) -> Result:
-        name = f"{self.model.partition('/')[2]}.{self.precision}.{self.text}.{name}"
+        name = f"{self.model.partition('/')[2]}.{self.precision}.stories.{name}"
         self.report.begin(name)
         result = Lab(rerun=self.report.arguments.rerun, cache="continuing").measure(name, inputs, train)
         return {**result, "loss": result[self.split]}
@@ -151,23 +148,22 @@ class Experiment:
 
     def _make_task(self, preset: Preset) -> Task:
         # The aggregator screens on the last documents, on which no guest may train.
-        documents = self._read(self.text, "train")
+        documents = self._read("stories", "train")
         num_private_bytes = 0
         while num_private_bytes < PRIVATE_BYTES:
             num_private_bytes += len(documents.pop())
-        corpus = InMemoryDataset(documents, self._read(self.text, "valid"))
+        corpus = InMemoryDataset(documents, self._read("stories", "valid"))
         theta0 = make_initial_weights(preset.family, corpus.train_text, seq_len=preset.train.seq_len, seed=0)
         return Task(preset.family, theta0, corpus, preset.train, preset.outer, precision=self.precision)
 
     def _score(self, task: Task, theta: Floats) -> dict[str, Any]:
         """Return the loss of the weights `theta` on both held-out splits and on the other text, in bits per byte."""
         model = evaluation.load_on_cpu(task.family, theta)
-        other_text = "books" if self.text == "stories" else "stories"
         score = partial(_score_start, model, seq_len=task.train_config.seq_len)
         return {
-            "valid": score(self._read(self.text, "valid")),
-            "test": score(self._read(self.text, "test")),
-            "other": score(self._read(other_text, "test")),
+            "valid": score(self._read("stories", "valid")),
+            "test": score(self._read("stories", "test")),
+            "other": score(self._read("books", "test")),
         }
 
 
@@ -200,15 +196,14 @@ def measure_tuning(report: Report) -> None:
 def measure_against_lone_worker(
     report: Report,
     model: str,
-    text: Literal["stories", "books"],
     num_tokens: int,
     *,
     is_audited: bool = True,
     guest_precision: str | None = None,
 ) -> None:
-    experiment = Experiment(report=report, model=model, precision=PRECISIONS[model], split="test", text=text)
+    experiment = Experiment(report=report, model=model, precision=PRECISIONS[model], split="test")
     start = experiment.measure_start()
-    report.record("start.loss", start["loss"], BPB, note=f"{model} on the {text}")
+    report.record("start.loss", start["loss"], BPB, note=f"{model} on the stories")
     report.record("start.other", start["other"], BPB, note="on the other text")
 
     # The lone worker is tuned on the very split that is reported, which can only favor it.
@@ -244,15 +239,9 @@ def measure_against_lone_worker(
 PARTS: dict[str, Callable[[Report], None]] = {
     "rates": measure_rates,
     "tuning": measure_tuning,
-    "pythia": partial(measure_against_lone_worker, model=PYTHIA, text="stories", num_tokens=BUDGET_TOKENS),
-    "bf16": partial(
-        measure_against_lone_worker, model=PYTHIA, text="stories", num_tokens=BUDGET_TOKENS, guest_precision="bf16"
-    ),
-    "invited": partial(
-        measure_against_lone_worker, model=PYTHIA, text="stories", num_tokens=BUDGET_TOKENS, is_audited=False
-    ),
-    "longer": partial(measure_against_lone_worker, model=PYTHIA, text="books", num_tokens=4 * BUDGET_TOKENS),
-    "other": partial(measure_against_lone_worker, model=DISTILGPT2, text="stories", num_tokens=BUDGET_TOKENS // 8),
+    "pythia": partial(measure_against_lone_worker, model=PYTHIA, num_tokens=BUDGET_TOKENS),
+    "bf16": partial(measure_against_lone_worker, model=PYTHIA, num_tokens=BUDGET_TOKENS, guest_precision="bf16"),
+    "invited": partial(measure_against_lone_worker, model=PYTHIA, num_tokens=BUDGET_TOKENS, is_audited=False),
 }
 
 

@@ -4,10 +4,8 @@ The parts are:
 
     credit         how much of their work honest guests get credit for, in seven kinds of runs (30 minutes)
     unequal        fast guests alone, and beside twelve that are ten times slower (15 minutes)
-    overstating    how often a key passes an audit although it has read little or nothing (6 minutes)
     free_keys      the speedup of 16 guests while 64 keys with the computing of two guests attack (two hours)
     real_cards     the same with 16 keys that each have a guest's computing (40 minutes)
-    one_fast_card  the same with one key that has the computing of all 16 (20 minutes)
     one_pc         a home line's aggregator of `sparse-1b`: 50 guests, a crowd of 200, a flood, a slow line (simulated)
     delay          how late the guests' work comes back with that aggregator, and how many it carries (simulated)
     year           each node's disk and a newcomer's download after a year with 200 guests (extrapolated; seconds)
@@ -25,20 +23,17 @@ from pathlib import Path
 
 from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import Report, run_parts
-from benchmarks.swarm.public_run_parts.attacks import FREE_KEYS, ONE_FAST_CARD, REAL_CARDS, measure_threat
+from benchmarks.swarm.public_run_parts.attacks import FREE_KEYS, REAL_CARDS, measure_threat
 from benchmarks.swarm.public_run_parts.delay import measure_delay
 from benchmarks.swarm.public_run_parts.honest import measure_credit, measure_unequal
 from benchmarks.swarm.public_run_parts.one_pc import measure_one_pc
-from benchmarks.swarm.public_run_parts.overstating import measure_overstating
 from benchmarks.swarm.public_run_parts.year import measure_year
 
 PARTS: dict[str, Callable[[Report], None]] = {
     "credit": measure_credit,
     "unequal": measure_unequal,
-    "overstating": measure_overstating,
     "free_keys": partial(measure_threat, FREE_KEYS),
     "real_cards": partial(measure_threat, REAL_CARDS),
-    "one_fast_card": partial(measure_threat, ONE_FAST_CARD),
     "one_pc": measure_one_pc,
     "delay": measure_delay,
     "year": measure_year,

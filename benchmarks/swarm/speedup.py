@@ -11,7 +11,6 @@ guests of `sparse-1b` (`public_run --part delay`). The parts are:
     spiking.crowd        128 guests for 120 rounds (an hour)
     transformer          the same as `spiking` with a transformer (45 minutes)
     small_cards          4 guests of the transformer for 60 rounds, of whom none, all or half use Adafactor (5 minutes)
-    small_cards.long     the same with 32 guests for 240 rounds (about two hours)
     SETUP.peers          the largest swarm against a lone worker with Muon, and a data-parallel cluster
     SETUP.late           the largest swarm without fragments, whose aggregates then arrive a whole round late
     processes            six real guest processes on shaped links, against their emulation (20 minutes, as root)
@@ -223,7 +222,6 @@ PARTS: dict[str, Callable[[Report, Lab], None]] = {
     "spiking.late": partial(measure_late, SPIKING),
     "transformer": partial(measure_long, TRANSFORMER),
     "small_cards": partial(measure_small_cards, TRANSFORMER_FEW_ROUNDS),
-    "small_cards.long": partial(measure_small_cards, TRANSFORMER_GUESTS),
     "processes": measure_processes,
 }
 

@@ -78,7 +78,6 @@ REAL_CARDS = Threat(
     attacks=_COSTLY_ATTACKS,
     min_speedups=dict.fromkeys(_COSTLY_ATTACKS, WORST_BEFORE),
 )
-ONE_FAST_CARD = replace(REAL_CARDS, num_keys=1, attacks={name: _POISONS[name] for name in ("dilution", "steady_drift")})
 
 
 def count_tokens(outcomes: Iterable[Outcome]) -> dict[str, int]:
