@@ -28,6 +28,8 @@ def test_a_few_huge_gradients_do_not_decide_a_score(run: ToyRun) -> None:
     changes[0] = UNIT
     run.downhill[0] = -1000.0
     assert run.close([run.submit(0, changes)]).rejections == (None,)
+    # Without a cap, that one value would outweigh all others, and leave a score of about 0.
+    assert run.get(0).reputation > 8
 
 
 def test_earlier_gradients_count_whatever_their_scale_and_then_fade(run: ToyRun) -> None:

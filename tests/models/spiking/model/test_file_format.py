@@ -28,7 +28,7 @@ from spikemesh.models.spiking.model import weights as weights_module
 from spikemesh.models.spiking.model.runtime_index import INDEX_NAME
 from spikemesh.swarm.codec import read_metadata, view_weights, write_tensors
 from spikemesh.utils.files import capacity
-from spikemesh.utils.files.safetensors_header import HEADER_LENGTH, WEIGHT_FORMAT_KEY
+from spikemesh.utils.files.safetensors_header import HEADER_LENGTH, TOKENIZER_HASH_NAME, WEIGHT_FORMAT_KEY
 from testbed.machine import count_open_files
 from testbed.runtime.tokenizer import OTHER_TOKENIZER
 from tests.models.spiking.model.conftest import FULL_CONFIG
@@ -127,7 +127,11 @@ def test_load_state_dict_rejects_another_tokenizer(merges: str, tmp_path: Path) 
 
 def test_state_dict_in_half_precision_keeps_its_tokenizer() -> None:
     model = make_model(FULL_CONFIG)
-    model.load_state_dict({name: values.bfloat16() for name, values in model.state_dict().items()})
+    state_dict = {name: values.bfloat16() for name, values in model.state_dict().items()}
+    assert state_dict[TOKENIZER_HASH_NAME].tolist() == list(FULL_CONFIG.tokenizer.hash)
+    model.load_state_dict(state_dict)
+    with pytest.raises(RuntimeError, match="tokenizer"):
+        make_model(FULL_CONFIG.replace(merges=OTHER_TOKENIZER.to_base64())).load_state_dict(state_dict)
 
 
 def test_weights_outside_the_blocks_load_with_density_1(config: ModelConfig, tmp_path: Path) -> None:
