@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -32,5 +33,5 @@ def test_benchmarks_turn_public_relays_off() -> None:
 )
 def test_ci_scripts_turn_public_relays_off(path: Path) -> None:
     text = path.read_text()
-    if path.name not in ("step", "requirements"):  # They only help to install.
-        assert f"export {VARIABLE}=none\n" in text or f'os.environ["{VARIABLE}"] = "none"\n' in text
+    if path.name not in ("step", "requirements", "areas", "passed"):  # They start no node.
+        assert re.search(rf'export {VARIABLE}=none\n|os\.environ.*{VARIABLE}("] = |=)"none"', text)

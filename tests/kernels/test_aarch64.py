@@ -21,11 +21,13 @@ SET = "generic"
 NOT_EXACT = ("conv_", "lif_")
 
 
+@pytest.mark.arm
 def test_arm_has_the_same_kernels() -> None:
     assert aarch64_driver().list_names("set") == [SET]
     assert aarch64_driver().list_names("kernel") == native_driver().list_names("kernel")
 
 
+@pytest.mark.arm
 def test_arm_results_match_the_host() -> None:
     for kernel in native_driver().list_names("kernel"):
         (work, host) = native_driver().run(SET, kernel)

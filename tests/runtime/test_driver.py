@@ -23,7 +23,7 @@ pytestmark = pytest.mark.long
 Command = list[str | Path]
 
 TEXT = "Once upon a time, in 1812,\nZoë saw 3 € upon a time-worn stair. ".encode() * 3 + b"The ti"
-OTHER_TARGETS = ["clang", "aarch64", "arm32"]
+OTHER_TARGETS = ["clang", pytest.param("aarch64", marks=pytest.mark.arm), pytest.param("arm32", marks=pytest.mark.arm)]
 
 
 def build(name: str, folders: pytest.TempPathFactory) -> Command:
