@@ -194,7 +194,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "models.spiking.layers": _layer(
         "neurons and layers do not depend on any model",
-        "kernels lm.tokenizer utils.system.activity",
+        "kernels lm.tokenizer utils.hardware utils.system.activity",
         "numpy torch triton blake3",
     ),
     "models.spiking.pretrained": _layer("the shipped model is only a file", ""),

@@ -5,11 +5,15 @@ from __future__ import annotations
 import importlib.metadata
 import os
 import platform
+from importlib.util import find_spec
 
 import msgspec
 
 from spikemesh.utils.system.memory import total_memory_bytes
 from spikemesh.utils.system.process import read_cpu_name
+
+TRITON_VARIABLE = "SPIKEMESH_TRITON"
+"""Set this variable to 0 if a kernel, ours or a compiled one, passes its trial, but crashes during training."""
 
 
 class Hardware(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,3 +44,10 @@ def get_device_name(device: str) -> str:
 
         return str(torch.get_device_module(device).get_device_name())
     return "Apple GPU" if device == "mps" else read_cpu_name()
+
+
+def explain_missing_triton() -> str | None:
+    """Return why no kernel may even be tried, or None."""
+    if os.environ.get(TRITON_VARIABLE) == "0":
+        return f"{TRITON_VARIABLE} is 0"
+    return None if find_spec("triton") else "Triton is not installed"

@@ -19,6 +19,7 @@ from spikemesh.lm.train.compiling import refusing_long_blocks
 from spikemesh.lm.train.failures import ShortcutFailed
 from spikemesh.lm.train.gpu.replay import Replay
 from spikemesh.lm.train.modules import RecurrentState
+from spikemesh.utils.hardware import explain_missing_triton
 
 REPLAY_TOLERANCE = 0.01
 """A graph runs the same kernels. Only the order of atomic additions differs."""
@@ -55,6 +56,8 @@ def try_replay(eager: Pass, inputs: Sequence[Tensor | None], module: nn.Module, 
 
 def try_compiling(eager: Pass, inputs: Sequence[Tensor | None], module: nn.Module) -> Pass:
     """Return `eager` with the option `is_compiled`, or raise."""
+    if not next(module.parameters()).is_cpu and (reason := explain_missing_triton()):
+        raise ShortcutFailed(reason)
     with keeping_state(module), refusing_long_blocks(module):
         expected = _summarize(eager, inputs, module)
     compiled = partial(eager, is_compiled=True)

@@ -12,9 +12,9 @@ from pathlib import Path
 import torch
 
 from spikemesh.errors import advise_extras
-from spikemesh.models.spiking.layers.fused.check import TRITON_VARIABLE
 from spikemesh.models.spiking.layers.fused.trial import FusedOp
 from spikemesh.notices import Code, Notice
+from spikemesh.utils.hardware import TRITON_VARIABLE
 
 MIN_ATOMICS_CAPABILITY = (7, 0)
 """Triton's atomic additions, which only the copy head uses, do not assemble for older cards such as the GTX 10xx."""

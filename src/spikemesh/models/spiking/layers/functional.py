@@ -30,9 +30,10 @@ from torch.utils.checkpoint import checkpoint
 
 from spikemesh.kernels.spiking.lif import get_event_unit
 from spikemesh.models.spiking.layers.compiled import CompiledLif, Draw, has_kernels, matches_torch
-from spikemesh.models.spiking.layers.fused.check import Case, draw, explain_missing_triton
+from spikemesh.models.spiking.layers.fused.check import Case, draw
 from spikemesh.models.spiking.layers.fused.neurons import fused_lif
 from spikemesh.models.spiking.layers.fused.trial import FusedOp, find_broken_ops
+from spikemesh.utils.hardware import explain_missing_triton
 
 log = logging.getLogger("spikemesh.models.spiking.layers")
 

@@ -29,13 +29,14 @@ from spikemesh.lm.train.config import DevicePlan
 from spikemesh.lm.train.losses import IGNORED_TARGET, cross_entropy
 from spikemesh.models.spiking.layers.copy_head import compute_copy_head
 from spikemesh.models.spiking.layers.functional import list_lif_cases
-from spikemesh.models.spiking.layers.fused.check import Case, Operation, draw, explain_missing_triton
+from spikemesh.models.spiking.layers.fused.check import Case, Operation, draw
 from spikemesh.models.spiking.layers.fused.loss import fused_loss
 from spikemesh.models.spiking.layers.fused.neurons import MAX_TAPS, Activity, Neurons, read_currents, read_stream
 from spikemesh.models.spiking.layers.fused.recurrence import fused_recurrence
 from spikemesh.models.spiking.layers.fused.trial import FusedOp, find_broken_ops, run_child
 from spikemesh.models.spiking.model import fallbacks
 from spikemesh.models.spiking.model.config import ModelConfig
+from spikemesh.utils.hardware import explain_missing_triton
 
 SURROGATE_SLOPE = 2.0
 MAX_EVENT = 5

@@ -13,11 +13,11 @@ from torch.utils.checkpoint import checkpoint
 
 from spikemesh.models.spiking.family import SpikingFamily
 from spikemesh.models.spiking.layers import functional
-from spikemesh.models.spiking.layers.fused import check
 from spikemesh.models.spiking.layers.fused.check import Case, find_problem
 from spikemesh.models.spiking.layers.fused.launch import launch
 from spikemesh.models.spiking.model import fused_check
 from spikemesh.models.spiking.model.fused_check import find_fused_problem, iter_cases
+from spikemesh.utils import hardware
 from tests.models.spiking.model.conftest import FULL_CONFIG
 
 FAMILY = SpikingFamily(FULL_CONFIG)
@@ -94,9 +94,9 @@ def test_kernels_need_cuda_triton_and_a_short_convolution(monkeypatch: pytest.Mo
     assert find_fused_problem(FAMILY, torch.device("mps"), torch.float16) == "mps is not a CUDA device"
     assert "conv_size" in str(find_fused_problem(SpikingFamily(FULL_CONFIG.replace(conv_size=5)), GPU, torch.float16))
     with monkeypatch.context() as patch:
-        patch.setenv(check.TRITON_VARIABLE, "0")
+        patch.setenv(hardware.TRITON_VARIABLE, "0")
         assert find_fused_problem(FAMILY, GPU, torch.float16) == "SPIKEMESH_TRITON is 0"
         currents: Any = SimpleNamespace(is_cuda=True, device=GPU, dtype=torch.float16)
         assert not functional._has_gpu_kernel(currents, torch.ones(1))
-    monkeypatch.setattr(check, "find_spec", lambda _: None)
+    monkeypatch.setattr(hardware, "find_spec", lambda _: None)
     assert find_fused_problem(FAMILY, GPU, torch.float16) == "Triton is not installed"

@@ -7,11 +7,9 @@ Triton operation, and `layers/compiled.py` for the C++ kernels.
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from importlib.util import find_spec
 from typing import NamedTuple
 
 import torch
@@ -20,16 +18,6 @@ from torch import Tensor
 from spikemesh.errors import SpikemeshError
 
 Operation = Callable[..., Sequence[Tensor]]
-
-TRITON_VARIABLE = "SPIKEMESH_TRITON"
-"""Set this environment variable to 0 if a kernel passes its trial, but crashes during training."""
-
-
-def explain_missing_triton() -> str | None:
-    """Return why no kernel may even be tried, or None."""
-    if os.environ.get(TRITON_VARIABLE) == "0":
-        return f"{TRITON_VARIABLE} is 0"
-    return None if find_spec("triton") else "Triton is not installed"
 
 
 class Case(NamedTuple):

@@ -38,14 +38,13 @@ from spikemesh.models.benchmark import measure_round, measure_steps
 from spikemesh.models.new_run import choose_model
 from spikemesh.models.spiking.agreement import compare_with_cpu
 from spikemesh.models.spiking.family import SpikingFamily
-from spikemesh.models.spiking.layers.fused.check import TRITON_VARIABLE
 from spikemesh.models.spiking.model.fused_check import explain_unsupported, find_fallbacks, find_fused_problem
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.idle import BUSY_GPU
 from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Request
 from spikemesh.ui.cli.commands.doctor.bench_public import report_public_run
 from spikemesh.ui.cli.commands.doctor.bench_report import Row
-from spikemesh.utils.hardware import get_device_name
+from spikemesh.utils.hardware import TRITON_VARIABLE, get_device_name
 from spikemesh.utils.system.cards import select_card
 from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.system.terminal import use_utf8_streams
