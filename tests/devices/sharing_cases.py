@@ -166,6 +166,7 @@ def test_plan_follows_the_room_that_other_programs_leave(
     monkeypatch.setattr(sharing, "estimate_training_bytes", lambda _family, _train, plan: plan.micro_batch * 10**9)
     events: list[Notice] = []
     trainer = make_trainer(sharing=SharingOptions(may_replan=True, emit=events.append))
+    trainer.step.model.has_shortcut_failed = True  # The stand-in has no graphs.
 
     def find_micro_batch(room_bytes: float) -> int | None:
         leave_free(room_bytes)
