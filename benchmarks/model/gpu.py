@@ -34,4 +34,5 @@ PARTS = {
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--books", type=Path, default=Path("build/data/books"), help="default: %(default)s")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="change the model of `tokens`")
     return run_parts(__file__, parser, PARTS)

@@ -26,7 +26,7 @@ from benchmarks.model.gpu_parts.contenders import (
 )
 from benchmarks.model.gpu_parts.steps import DEVICE, STEP_TOKENS, TRANSFORMER_TRAIN
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS, TokenBatch
-from spikemesh.lm.presets import load_preset
+from spikemesh.lm.presets import load_preset, parse_overrides
 from spikemesh.lm.tokenizer import END_OF_TEXT, Tokenizer, Tokens
 from spikemesh.lm.tokenizer.library import learn_tokenizer
 from spikemesh.lm.train import TrainConfig
@@ -104,7 +104,7 @@ def make_transformer(lr: float = TRANSFORMER_LR, *, has_copy_head: bool = False)
 
 def measure_tokens(report: Report) -> None:
     corpus = Corpus.from_books(Books(report.arguments.books), "test")
-    ours = make_spiking(corpus, SHAPE_34M)
+    ours = make_spiking(corpus, SHAPE_34M | parse_overrides(report.arguments.set))
     loss = corpus.train_and_score(ours, NUM_TOKENS)
     report.record("34m.loss", loss, BPB, note=f"{count_parameters(ours):,} parameters, {NUM_TOKENS:,} tokens")
     report.at_most("34m.firing", ours.metrics["spike_rate"], "of all neurons", target=0.25, note="in the last step")
