@@ -63,7 +63,7 @@ if not IS_WINDOWS:
     os.fsync = fsync_only_special_files
 
 # Tests must neither find the developer's admin keys, nodes and model files, nor leave their own in the home folder.
-for variable in ("SPIKEMESH_ADMIN_KEYS", "SPIKEMESH_NODES", "SPIKEMESH_FAMILIES", "XDG_CONFIG_HOME"):
+for variable in ("SPIKEMESH_ADMIN_KEYS", "SPIKEMESH_NODES", "SPIKEMESH_FAMILIES", "SPIKEMESH_CACHE", "XDG_CONFIG_HOME"):
     os.environ[variable] = tempfile.mkdtemp(prefix="spikemesh-")
     atexit.register(shutil.rmtree, os.environ[variable], ignore_errors=True)
 

@@ -234,7 +234,7 @@ LAYERS: Mapping[str, Layer] = {
     "models.transformers": _layer(
         "a family needs no other family",
         f"{UTILS} swarm.codec diloco.outer {LM} lm.train",
-        "numpy torch msgspec transformers tokenizers huggingface_hub safetensors jinja2",
+        "numpy torch msgspec blake3 transformers tokenizers huggingface_hub safetensors jinja2",
     ),
     "models": _layer(
         "the modules of models connect the families to runs and checkpoints, and display nothing",

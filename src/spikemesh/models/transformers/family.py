@@ -29,10 +29,10 @@ from spikemesh.models.transformers.files import (
     CONFIG,
     FILE_NAMES,
     GENERATION_CONFIG,
-    Architecture,
     read_generation_config,
     read_stop_tokens,
 )
+from spikemesh.models.transformers.passed_configs import Trial, read_trial, save_trial
 from spikemesh.models.transformers.progress import hide_progress_bars
 from spikemesh.utils.config import BaseConfig
 from spikemesh.utils.coordinates import TensorSpec, Vector
@@ -57,9 +57,12 @@ class TransformersConfig(BaseConfig, frozen=True, kw_only=True):
 
 
 @lru_cache(4)
-def _try_config(config: str) -> tuple[Architecture, Architecture]:
-    reply = TRIALS.call(CONFIG, "try_config", config)
-    full, small = msgspec.convert(reply, tuple[Architecture, Architecture])
+def _try_config(config: str) -> Trial:
+    trial = read_trial(config)
+    if trial is None:
+        trial = msgspec.convert(TRIALS.call(CONFIG, "try_config", config), Trial)
+        save_trial(config, trial)
+    full, small = trial
     for warning in full.warnings:
         logging.getLogger(__name__).warning("%s", warning)
     return full, small

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import platformdirs
 
+CACHE_VARIABLE = "SPIKEMESH_CACHE"
+
 
 def get_config_folder() -> Path:
     """Return the user's folder for spikemesh's settings, which may not exist yet. On Linux it is in `~/.config`."""
@@ -18,6 +20,11 @@ def get_config_folder() -> Path:
 def get_data_folder() -> Path:
     """Return the user's folder for spikemesh's data, which may not exist yet. On Linux it is in `~/.local/share`."""
     return platformdirs.user_data_path("spikemesh", appauthor=False)
+
+
+def get_cache_folder() -> Path:
+    """Return the user's folder for results that can be computed again. On Linux it is in `~/.cache`."""
+    return Path(os.environ.get(CACHE_VARIABLE) or platformdirs.user_cache_path("spikemesh", appauthor=False))
 
 
 def get_temp_folder() -> Path:
