@@ -45,8 +45,9 @@ def measure(
     limit_s: float = 600,
     limit_bytes: int | None = None,
     environment: Mapping[str, str] | None = None,
+    until: Callable[[], bool] = lambda: False,
 ) -> Run:
-    """Run a command until it exits or exceeds a limit. The default memory limit leaves 1 GiB available."""
+    """Run a command until it exits, exceeds a limit, or `until` holds. The default memory limit leaves 1 GiB free."""
     limit_bytes = limit_bytes or psutil.virtual_memory().available - (1 << 30)
     with tempfile.TemporaryFile() as errors:
         start_s = time.perf_counter()
@@ -59,7 +60,9 @@ def measure(
             start_new_session=True,
         )
         try:
-            peak_bytes, stop_reason = _watch(process.pid, start_s + limit_s, limit_bytes)
+            peak_bytes, stop_reason = _watch(process.pid, start_s + limit_s, limit_bytes, until)
+            is_done = until()
+            children_cpu_s = _read_children_cpu_s(process.pid)
         finally:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -67,9 +70,10 @@ def measure(
         wall_s = time.perf_counter() - start_s
         process.returncode = os.waitstatus_to_exitcode(status)
         error = None
-        if stop_reason is not None or process.returncode != 0:
+        if stop_reason is not None or (process.returncode != 0 and not is_done):
             error = stop_reason or f"exit code {process.returncode}: {_read_last_line(errors)}"
-    return Run(wall_s=wall_s, cpu_s=usage.ru_utime + usage.ru_stime, peak_bytes=peak_bytes, error=error)
+    cpu_s = usage.ru_utime + usage.ru_stime + children_cpu_s
+    return Run(wall_s=wall_s, cpu_s=cpu_s, peak_bytes=peak_bytes, error=error)
 
 
 def compute_median(runs: Sequence[Run]) -> Run:
@@ -143,14 +147,14 @@ def log(text: str) -> None:
     print(f"{time.strftime('%H:%M:%S')} {text}", file=sys.stderr, flush=True)
 
 
-def _watch(pid: int, deadline_s: float, limit_bytes: int) -> tuple[int, str | None]:
-    """Wait until the process exits or exceeds a limit. Return its peak private memory and the exceeded limit."""
+def _watch(pid: int, deadline_s: float, limit_bytes: int, until: Callable[[], bool]) -> tuple[int, str | None]:
+    """Wait for the end of `measure`. Return the process's peak private memory and the exceeded limit."""
     peak_bytes = 0
     handle = os.pidfd_open(pid)
     try:
         poll = select.poll()
         poll.register(handle, select.POLLIN)
-        while not poll.poll(SAMPLE_EVERY_S * 1000):
+        while not poll.poll(SAMPLE_EVERY_S * 1000) and not until():
             peak_bytes = max(peak_bytes, _read_private_bytes(pid))
             if peak_bytes > limit_bytes:
                 return peak_bytes, f"stopped: more than {limit_bytes / 1e9:.1f} GB of private memory"
@@ -159,6 +163,15 @@ def _watch(pid: int, deadline_s: float, limit_bytes: int) -> tuple[int, str | No
     finally:
         os.close(handle)
     return peak_bytes, None
+
+
+def _read_children_cpu_s(pid: int) -> float:
+    """Return the CPU time of the descendants that still run, which `os.wait4` leaves out."""
+    total_s = 0.0
+    for child in psutil.Process(pid).children(recursive=True):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            total_s += sum(child.cpu_times()[:4])  # its own, and that of its finished children
+    return total_s
 
 
 def _read_private_bytes(pid: int) -> int:
