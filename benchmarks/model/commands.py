@@ -1,8 +1,8 @@
 """Time the everyday commands, through the command line and through Python, beside a peer or a limit.
 
 Each figure is a new process with one thread on the CPU, imports included. `join` is timed until its first step, of one
-short sequence, shows in the node's statistics. The run is the founder's and has no updates yet, so its node scores the
-initial model meanwhile. `init` has already tried a Hugging Face model's config, which the other commands then skip.
+short sequence, shows in the node's statistics. The run is the founder's, and has no updates yet. `init` has already
+tried a Hugging Face model's config, which the other commands then skip.
 
     init, join, eval, generate   The peer is a plain script for transformers. In place of a spiking model, it has a
                                  Llama with as many parameters and the same size of vocabulary.
@@ -159,7 +159,7 @@ def measure_commands(model: str, report: Report) -> None:
     python = f"spikemesh.evaluate('{run}', 'test.txt')"
     compare(report, "eval", Case(cli, python, [PEERS, "evaluate", peer_model, "test.txt", SEQ_LEN], peer))
 
-    cli = ["generate", run, "--prompt", PROMPT, "--length", GENERATED_BYTES]
+    cli = ["generate", run, "--prompt", PROMPT, "--length", str(GENERATED_BYTES)]
     python = f"spikemesh.generate('{run}', '{PROMPT}', num_bytes={GENERATED_BYTES})"
     compare(report, "generate", Case(cli, python, [PEERS, "generate", peer_model, PROMPT, GENERATED_BYTES], peer))
 

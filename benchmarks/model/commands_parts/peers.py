@@ -40,7 +40,7 @@ def create(text: str, out: str, *sizes: str) -> None:
         "num_hidden_layers": num_layers,
         "num_attention_heads": width // 32,
     }
-    LlamaForCausalLM(LlamaConfig.from_dict(values)).save_pretrained(out)  # type: ignore[no-untyped-call]
+    LlamaForCausalLM(LlamaConfig.from_dict(values)).save_pretrained(out)
 
 
 def step(source: str, text: str, num_tokens: str) -> None:
