@@ -36,7 +36,7 @@ UNITS = ("bpb", "MB", "GB", "%", "gossip_s")
 MODES = {"min": min, "max": max, "sum": sum}
 
 FIGURE = r"-?\d+(?:,\d{3})*(?:\.\d+)?"
-COMMENT = r"(?P<comment><!--\s*(?P<source>[\w.{},*]+:\S+?)\s*-->)"
+COMMENT = r"(?P<comment><!--\s*(?P<source>[\w.{},*-]+:\S+?)\s*-->)"
 ROW = re.compile(rf"(?<=\| ){COMMENT}(?P<cells>{FIGURE} \|.*)")
 SINGLE_FIGURE = re.compile(rf"{COMMENT}(?P<figure>{FIGURE})?")
 
