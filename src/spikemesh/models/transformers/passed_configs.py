@@ -30,7 +30,8 @@ Trial = tuple[Architecture, Architecture]
 def read_trial(config: str) -> Trial | None:
     """Return the result of an earlier trial, or None if there is none or it is damaged."""
     with suppress(OSError, PackageNotFoundError, ValueError, msgspec.DecodeError):
-        return msgspec.msgpack.decode(_find_file(config).read_bytes(), type=Trial)
+        trial: Trial = msgspec.msgpack.decode(_find_file(config).read_bytes(), type=Trial)
+        return trial
     return None
 
 
