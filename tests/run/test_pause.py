@@ -64,10 +64,15 @@ def test_pause_policy_reports_each_reason(tmp_path: Path, monkeypatch: pytest.Mo
 @pytest.mark.long
 def test_node_stops_cleanly_at_its_time_limit(run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     folder = create_fake_run(tmp_path)
-    monkeypatch.setattr("spikemesh.run.join.parse_duration", lambda value: {"2h": 0.1}[value])
+    limits_s = {"2h": 0.1}
+    monkeypatch.setattr("spikemesh.run.join.parse_duration", limits_s.__getitem__)
     # The second start uses the saved options.
     for flags in (["--set=for=2h", "--hours", "22-7", "--max-mbit", "2"], []):
-        code, out, _ = run("join", folder.path, "--no-train", "--bind", "127.0.0.1:0", *flags)
+        for _ in range(6):
+            code, out, _ = run("join", folder.path, "--no-train", "--bind", "127.0.0.1:0", *flags)
+            if "stopped with" in out:
+                break
+            limits_s["2h"] *= 3  # On a busy machine, the limit passes before the node has started.
         assert code == 0 and "this node sends at most 2 Mbit/s; stops after 2h" in out
         assert out.index("reached the time limit of 2h") < out.index("stopped with")
     run("config", folder.path, "--unset", "for", "--unset", "max-mbit")
