@@ -20,9 +20,11 @@ import torch
 from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.registry import FAMILIES_VARIABLE
+from spikemesh.lm.train.losses import cross_entropy
 from spikemesh.models.benchmark import StepTimes, extrapolate_round
 from spikemesh.models.spiking.layers import BlockSparseLinear
 from spikemesh.models.spiking.layers.fused.trial import FusedOp
+from spikemesh.models.spiking.model import SpikingLM
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.commands.doctor import bench, bench_parts, bench_process, command
 from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Request
@@ -184,6 +186,12 @@ def test_fused_part_is_compared_and_timed_or_says_why_not(
     assert "no compiler" in run_fused_part()["fused_failed"]
 
     broken = {FusedOp.INPUT_NEURONS: "wrong result"}
+
+    def compute_nats(model: Any, tokens: Any, targets: Any, state: Any) -> Any:
+        logits, state = model(tokens, state)
+        return cross_entropy(logits, targets), state
+
+    monkeypatch.setattr(SpikingLM, "compute_nats", compute_nats, raising=False)
     monkeypatch.setattr("spikemesh.models.spiking.model.FusedModel", lambda model, *_: model)
     report = run_fused_part()
     assert report["ok"] and report["fused_speed"]["plan"]["fused"] and report["fused_fp16"]["error"] > 0

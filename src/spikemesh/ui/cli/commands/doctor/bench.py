@@ -38,15 +38,15 @@ def run_benchmark(options: Options, *, as_json: bool, report_path: Path | None =
         report_path: If given, a short public run is one of the parts, and the report also goes into this new file.
     """
     require_extras("node", "train")
-    if report_path is not None:
-        with os_errors("creating", report_path):
-            report_path.touch(exist_ok=False)
     from spikemesh.models.new_run import choose_model
 
     with usage_errors():
         overrides = parse_overrides(options.assignments)
         if options.model or options.preset:  # Otherwise, the preset depends on the device.
             choose_model(options.model, options.preset, overrides)
+    if report_path is not None:
+        with os_errors("creating", report_path):
+            report_path.touch(exist_ok=False)
     treat_termination_as_interrupt()  # The temporary folder, which can hold gigabytes, is then deleted.
     with os_errors("making a temporary folder (set TMPDIR to use another one) in", get_temp_folder()):
         temporary = tempfile.TemporaryDirectory(prefix="spikemesh-bench-", dir=get_temp_folder())
