@@ -35,4 +35,7 @@ def test_unknown_name_suggests_a_similar_one(
 def test_benchmark_imports_and_has_committed_results(name: str) -> None:
     assert callable(importlib.import_module(f"benchmarks.{BENCHMARKS[name].parent.name}.{name}").main)
     paths = list((ROOT / "benchmarks" / "results").glob(f"{name}.*json"))
-    assert paths
+    # Only `gpu` needs hardware that a contributor may lack. The manual must say so exactly while it has no result.
+    manual = (ROOT / "docs" / "benchmarks" / "index.md").read_text(encoding="utf-8")
+    is_marked_unmeasured = name == "gpu" and "None of its rows has been measured" in manual
+    assert bool(paths) != is_marked_unmeasured
