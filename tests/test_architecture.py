@@ -73,8 +73,7 @@ LEARNER_PARTS = "diloco.loss_requests diloco.round_length diloco.mirror diloco.d
 LEARNER = f"diloco.learner {LEARNER_PARTS}"
 PUBLIC_SHARED = "public.protocol public.fragments public.signs public.limits public.reasons"
 PUBLIC = f"public public.guest public.aggregator public.screening {PUBLIC_SHARED}"
-ASSIGNED = "lm.assigned.plan lm.assigned.text lm.assigned.batches"
-LM = f"lm lm.tokenizer lm.data {ASSIGNED}"
+LM = "lm lm.tokenizer lm.data"
 SPIKING = "models.spiking.layers models.spiking.model models.spiking.inference models.spiking.pretrained"
 MODELS = f"models {SPIKING}"
 BELOW_LM = (
@@ -212,13 +211,6 @@ LAYERS: Mapping[str, Layer] = {
         "utils.files lm.tokenizer",
         "numpy msgspec blake3",
         "pyarrow huggingface_hub fsspec s3fs",
-    ),
-    "lm.assigned.plan": _layer("the place of a step is plain arithmetic", "lm.data", "numpy"),
-    "lm.assigned.text": _layer(
-        "a key's text depends on neither a model nor a node", "lm.tokenizer lm.data lm.assigned.plan", "numpy blake3"
-    ),
-    "lm.assigned.batches": _layer(
-        "the batches follow from the step alone", "lm.tokenizer lm.data lm.assigned.plan lm.assigned.text", "numpy"
     ),
     "lm": _layer(
         "the modules of lm know a model only as a family, and display nothing",

@@ -23,6 +23,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
+from spikemesh.lm.assigned.depths import limit_tokens_by_model
+
 from benchmarks.common.cache import add_rerun_option, describe_training
 from benchmarks.common.corpora import Books, Stories
 from benchmarks.common.datasets import InMemoryDataset
@@ -34,7 +36,6 @@ from benchmarks.swarm.speedup_parts.reference import Point, Setting, interpolate
 from benchmarks.swarm.speedup_parts.runs import PRIVATE_BYTES, SIMULATED_DELAY, Lab, Overrides, Result
 from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.tasks import Floats, Task
-from spikemesh.lm.assigned.depths import limit_tokens_by_model
 from spikemesh.lm.plan.aggregator import count_fragments
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.train import evaluation

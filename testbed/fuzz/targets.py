@@ -54,7 +54,7 @@ from spikemesh.public.limits import get_round_s
 from spikemesh.run.config.limits import LIMITS
 from spikemesh.run.config.node_config import NodeConfig, get_changed_options
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.audit import audit
+from spikemesh.run.monitor.unmet_decisions import find_unmet_decisions
 from spikemesh.swarm import codec, crdt
 from spikemesh.swarm.codec import decisions, entries, manifests, pages, ticket
 from spikemesh.swarm.codec.canonical import encode, parse
@@ -202,7 +202,7 @@ def _apply_decisions(new: Sequence[crdt.Decision]) -> None:
     assert records.roster.admitted.isdisjoint(records.roster.banned)
     assert records.tail.keys() <= seeds.RUN.tail.keys()
     assert get_round_s(records) > 0
-    list(audit(records))
+    list(find_unmet_decisions(records))
 
 
 def check_manifest(body: bytes) -> bool:
@@ -297,7 +297,7 @@ def check_pyarrow_file(magics: bytes | tuple[bytes, ...], data: bytes) -> bool:
 
 
 def _check_data_file(data: bytes, try_read: Callable[..., Any]) -> bool:
-    """Read a file whole, as a sample, and in two pieces as guests and audits do, which must give the same rows."""
+    """Read a file whole, as a sample, and in two pieces as guests do, which must give the same rows."""
     cut = zlib.crc32(data) % (len(data) + 1)
     with (
         mock.patch.object(formats, "MAX_SEGMENT_BYTES", 1024),  # Otherwise no input would have several segments.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -90,15 +89,6 @@ class LimitedNetwork:
             receiver.received_bytes[kind] += sent_bytes
             receiver.sent_bytes[kind] += sent_bytes * ACKNOWLEDGMENT_SHARE
             sender.received_bytes[kind] += sent_bytes * ACKNOWLEDGMENT_SHARE
-
-    async def download_from_web(self, receiver: LimitedTransport, num_bytes: float) -> None:
-        """Download from a host that is faster than any node. This shares the link like one large message."""
-        host = LimitedTransport(self, bytes(32))
-        host.upload_bytes_per_s = math.inf
-        received_bytes = num_bytes * (1 + PACKET_OVERHEAD)
-        await self._transfer(_Flow(host, receiver, received_bytes, asyncio.get_running_loop().create_future()))
-        receiver.received_bytes["dataset"] += received_bytes
-        receiver.sent_bytes["dataset"] += received_bytes * ACKNOWLEDGMENT_SHARE
 
     async def _transfer(self, flow: _Flow) -> None:
         flow.sender.uploads[flow] = None

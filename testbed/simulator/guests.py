@@ -8,9 +8,7 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -21,11 +19,11 @@ from msgspec.structs import replace
 from spikemesh.errors import DataUnavailable
 from spikemesh.public.aggregator.aggregator import Aggregator
 from spikemesh.public.extension import PublicExtension
-from spikemesh.public.fragments import Fragment, split_model
+from spikemesh.public.fragments import split_model
 from spikemesh.public.guest.guest import Guest
 from spikemesh.public.guest.rounds import GuestRounds
 from spikemesh.public.guest.state import Obstacle, Training, Waiting
-from spikemesh.public.screening.model import Audit, Claim, ScreeningModel
+from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.public.signs import Selection, SignDelta, encode_signs, select_groups
 from spikemesh.swarm.codec import sign_record
 from spikemesh.swarm.codec.records import MAX_TOKENS
@@ -46,42 +44,11 @@ ALL_GROUPS = Selection()
 ALL_COORDINATES = slice(None)
 
 
-@dataclass
-class ToyAudit:
-    """An `AuditModel` that never errs, because the test tells it who trains.
-
-    Attributes:
-        idle_keys: These keys fail every audit.
-        max_tokens: A key in here fails if it claims more than this, which is what it really trains in a round.
-        unauditable: The indices of the fragments without hidden matrices.
-        is_available: Set this to False for an outage of the guests' text.
-        num_audits: How often each key has been audited.
-    """
-
-    step_tokens: int = STEP_TOKENS
-    idle_keys: set[bytes] = field(default_factory=set)
-    max_tokens: dict[bytes, int] = field(default_factory=dict)
-    unauditable: set[int] = field(default_factory=set)
-    is_available: bool = True
-    num_audits: Counter[bytes] = field(default_factory=Counter)
-
-    def can_audit(self, fragment: Fragment) -> bool:
-        return fragment.index not in self.unauditable
-
-    def prepare(self, claim: Claim, rng: np.random.Generator) -> Audit:
-        if not self.is_available:
-            raise DataUnavailable("the guests' text is unavailable")
-        self.num_audits[claim.key] += 1
-        is_overstated = len(claim.steps) * self.step_tokens > self.max_tokens.get(claim.key, math.inf)
-        return lambda _: claim.key not in self.idle_keys and not is_overstated
-
-
 class QuadraticModel:
     """A model whose loss is the mean squared distance from a fixed optimum.
 
     Attributes:
         screening: What an aggregator needs to screen this model's updates.
-        audit: Decides the audits of `screening`.
         is_available: Set this to False to make the aggregator's measurements fail, as in an outage of its data.
         num_gradients: How many gradients the aggregators have computed.
     """
@@ -90,14 +57,12 @@ class QuadraticModel:
         self._optimum = theta0 + np.random.default_rng(0).choice(np.array([-1, 1], np.float32), len(theta0))
         self.is_available = True
         self.num_gradients = 0
-        self.audit = ToyAudit()
         self.screening = ScreeningModel(
             # The methods are looked up at each call, so that a test can replace them.
             compute_gradient=lambda theta: self.compute_gradient(theta),
             compare_losses=lambda thetas: [self._sample_losses(theta) for theta in thetas],
             estimate_change=lambda _: STEP_SIZE,
             round_tokens=STEP_TOKENS,
-            audit=self.audit,
         )
 
     def compute_loss(self, theta: Vector) -> float:

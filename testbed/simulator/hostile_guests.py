@@ -74,12 +74,11 @@ async def connect(swarm: PublicSwarm) -> LimitedTransport:
 
 
 async def flood_with_key(swarm: PublicSwarm, index: int, round_s: float) -> None:
-    """Ask for a slot once per round, and then use it for noise that fails every audit.
+    """Ask for a slot once per round, and then use it for noise.
 
     Until it has a slot, the key is only a transport, so that a simulation can afford thousands.
     """
     key = peer_id(index)
-    swarm.model.audit.idle_keys.add(key)
     transport = LimitedTransport(swarm.network, key)
     await transport.open()
     await asyncio.sleep(swarm.rng.uniform(0, round_s))

@@ -15,14 +15,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import itertools
 import random
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from functools import cache, partial
-from typing import Any, NamedTuple
+from typing import Any
 from unittest import mock
 
 import numpy as np
@@ -31,8 +30,6 @@ from msgspec.structs import replace
 
 from spikemesh.errors import PeerUnreachable
 from spikemesh.public.extension import PublicExtension
-from spikemesh.public.screening.counting import DrawnAudits
-from spikemesh.public.screening.screening import ClosedCohort
 from spikemesh.public.signs import Selection
 from spikemesh.run.config.link import Link
 from spikemesh.run.download.initial_weights import download_initial_weights
@@ -142,13 +139,6 @@ class Setup:
 THREE_SERVERS = Setup()
 
 
-class Audit(NamedTuple):
-    """What one audit downloads, and for how long it then computes."""
-
-    download_bytes: float = 0.0
-    computing_s: float = 0.0
-
-
 def _compute_real_round_s(num_coordinates: int, num_aggregators: int) -> float:
     return compute_affordable_round_s(SCALE * num_coordinates, num_aggregators)
 
@@ -224,7 +214,6 @@ class PublicSwarm:
         lags_s: For each aggregate and each of these guests, the time from the aggregate's signing until the guest has
             merged it.
         num_snapshots: How often a node has downloaded the chunks.
-        audit: What each audit costs from now on. At first, audits are free.
     """
 
     def __init__(self, setup: Setup = THREE_SERVERS, *, gossip: GossipConfig, num_chunks: int | None = None) -> None:
@@ -254,7 +243,6 @@ class PublicSwarm:
         self.guests: list[SimulatedGuest] = []
         self.lags_s: list[float] = []
         self.num_snapshots = 0
-        self.audit = Audit()
         self._gossip = gossip
         self.model = QuadraticModel(self.theta0)
         stand_ins = (self.rng.randbytes(CHUNK_BYTES // SCALE) for _ in range(num_chunks))
@@ -344,16 +332,12 @@ class PublicSwarm:
             rng=rng,
             admin_key=ADMIN_KEY if index == 0 else None,
             gossip=self._gossip,
-            offload=partial(self._offload, transport),
+            offload=partial(offload_slowly, setup.costs),
         )
         # A header does not shrink with the model, and must not cost the aggregator slots.
         update_ratio = Selection().count_bytes(len(self.theta0)) / Selection().count_bytes(setup.num_parameters)
         assumed_link = Link(*(mbit * update_ratio for mbit in setup.assumed_link))
-        screening = None
-        if index < setup.num_aggregators:
-            screening = dataclasses.replace(
-                self.model.screening, estimate_audit_bytes=lambda: self.audit.download_bytes * update_ratio
-            )
+        screening = self.model.screening if index < setup.num_aggregators else None
         node.extension = PublicExtension(node, screening, assumed_link)
         # The aggregators are the only members. Asking the ledger instead would take a third of the simulation's time.
         node.peers.is_member = set(map(peer_id, range(setup.num_aggregators))).__contains__  # type: ignore[assignment, method-assign]
@@ -371,17 +355,6 @@ class PublicSwarm:
         self.spawn(node.run())
         await node.bootstrap(contacts)
         return node
-
-    async def _offload(self, transport: LimitedTransport, work: Callable[..., Any], /, *args: Any) -> Any:
-        """Let the audits of a cohort take their time too."""
-        result = await offload_slowly(self._setup.costs, work, *args)
-        if isinstance(result, DrawnAudits) and self.audit.download_bytes:
-            for _ in result.prepared:
-                await self.network.download_from_web(transport, self.audit.download_bytes)
-        elif isinstance(result, ClosedCohort):
-            _, _, _, audits, _ = args
-            await asyncio.sleep(len(audits.prepared) * self.audit.computing_s)
-        return result
 
     def _use_stand_ins(self, node: Node, blobs: _Blobs) -> None:
         catch_up = node.catch_up

@@ -1,6 +1,6 @@
 """A short public run whose nodes share this machine's GPU, or its CPU if it has none.
 
-The guests are invited, so no audit limits their steps. They do not yield to other programs, because the other nodes
+The guests do not yield to other programs, because the other nodes
 would count as such. The nodes' logs, their last statistics and a timeline remain in `build/gpu/NAME`.
 """
 

@@ -182,11 +182,7 @@ def write_archive(path: Path) -> None:
 
 
 def train_copy(release: Path, kind: str, seed: int) -> float:
-    with tempfile.TemporaryDirectory() as scratch, runs.enter_copy(release, Path(scratch, "copy")) as hub:
-        if seed:  # An audited run assigns the place of each step in the dataset, whatever the seed.
-            rows = TEXT.read_bytes().splitlines(keepends=True)
-            random.Random(seed).shuffle(rows)
-            hub.files[TEXT.name] = b"".join(rows)
+    with tempfile.TemporaryDirectory() as scratch, runs.enter_copy(release, Path(scratch, "copy")):
         return runs.TRAINERS[kind](seed)
 
 

@@ -35,7 +35,6 @@ from spikemesh.diloco.policy import Wait
 from spikemesh.lm.dataset import read_validation_set
 from spikemesh.public.aggregator import schedule
 from spikemesh.public.guest.rounds import GuestRounds
-from spikemesh.public.screening.audit import WindowAudit
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
@@ -161,9 +160,7 @@ def train_guest(organizer: Run, num_rounds: int, **options: Any) -> None:
 def train_public(seed: int = 0, lr_factor: float = 1) -> float:
     """Let the guest train `NUM_ROUNDS`, and return the run's loss."""
     scale_lr("organizer", lr_factor)
-    # Audits are random, and would take most of the time.
-    pass_audits = mock.patch.object(WindowAudit, "prepare", return_value=lambda theta: True)
-    with pass_audits, spikemesh.join("organizer", train=False, **LOCAL) as organizer:
+    with spikemesh.join("organizer", train=False, **LOCAL) as organizer:
         train_guest(organizer, NUM_ROUNDS, seed=seed)
     return measure_loss("organizer")
 

@@ -18,7 +18,6 @@ import torch
 from spikemesh.diloco.outer.layout import ParameterVector
 from spikemesh.diloco.outer.step import Floats
 from spikemesh.errors import GpuLost
-from spikemesh.lm.assigned.text import Window
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.public import build_screening_model
 from spikemesh.lm.reference import make_reference_weights
@@ -279,16 +278,3 @@ def test_aggregator_starts_on_a_full_card_and_moves_there_later(clock: SimpleNam
     clock.sleep(fallback.RETRY_S)
     model.compare_losses([THETA])
     assert [event.fields["device"] for event in events] == ["cpu", "cuda"]
-
-
-def test_audit_continues_on_the_cpu_with_the_next_pair() -> None:
-    def make(device: str) -> Screener:
-        return Screener(PRESET.family, DevicePlan(device=device, micro_batch=1), list, list)
-
-    windows = [Window(TEXT[None, start : start + 9].astype(np.int64), 8) for start in range(6)]
-    arguments = THETA, {0: THETA[:8]}, list(zip(windows[::2], windows[1::2], strict=True))
-    screener = fallback.FallbackScreener("cuda", 0, lambda: make("cuda"), lambda: make("cpu"), print)
-    scores = screener.score_windows(*arguments)
-    first = next(scores)
-    card.crash_driver()
-    np.testing.assert_allclose([first, *scores], list(make("cpu").score_windows(*arguments)), atol=1e-5)

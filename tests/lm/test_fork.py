@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import dataclasses
 import math
 import subprocess
 from pathlib import Path
@@ -23,7 +22,7 @@ from spikemesh.models.spiking.model import initialize
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import TensorSpec
 from testbed.simulator.cluster import Cluster, make_virtual_volunteer, run_in_cluster
-from testbed.simulator.guests import PUBLIC_GENESIS, ToyAudit
+from testbed.simulator.guests import PUBLIC_GENESIS
 from tests.lm.train.reference import on_device
 
 TINY = load_preset("tiny")
@@ -51,8 +50,7 @@ def test_the_loss_after_a_fork_is_that_of_the_history_that_counts(
     monkeypatch.setattr("testbed.simulator.cluster.THETA0", theta0)
     tensors = (TensorSpec("w", theta0.shape, theta0.size, False),)
     genesis = replace(PUBLIC_GENESIS, tensors=tensors, round_s=ROUND_S)
-    audit = ToyAudit(step_tokens=TINY.train.batch_size * TINY.train.seq_len)
-    screening = dataclasses.replace(build_screening_model(TINY, sample), audit=audit)
+    screening = build_screening_model(TINY, sample)
 
     def measure(node: Node) -> float:
         module = load_module(TINY.family, node.ledger.materialize(node.ledger.replica.accumulator))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 from unittest import mock
 
 import msgspec
@@ -35,17 +34,17 @@ async def test_closed_run_takes_only_guests_with_credit_or_an_invite(cluster: Cl
     founder = await cluster.start(0, screening=model.screening)
     nodes = [await cluster.start(number, founder, invite=None) for number in range(1, 5)]
     veteran, invited, cheater, stranger = (SimulatedGuest(node, model) for node in nodes)
+    cheater.signal = -1
     await veteran.train(1)
     await asyncio.sleep(2 * ROUND_S)
     await founder.admin.apply(Steer(Settings(is_closed=True)))
     await founder.admin.apply(InviteGuest("invited", invited.node.id))
     await founder.admin.apply(InviteGuest("cheater", cheater.node.id))
-    model.audit.idle_keys.add(cheater.node.id)
 
     training = asyncio.gather(*(guest.train() for guest in (veteran, invited, cheater, stranger)))
     await asyncio.sleep(4 * ROUND_S)
     assert veteran.num_used > 1 and invited.num_used and invited.node.role == "guest"
-    assert model.audit.num_audits[cheater.node.id] and not cheater.num_used, "an invite skips no audit"
+    assert not cheater.num_used, "an invite skips no screening"
     assert get_obstacle(stranger.node) is Obstacle.UNINVITED and not stranger.num_fragments_sent
 
     await founder.admin.apply(Steer(Settings(is_closed=False)))
@@ -56,7 +55,7 @@ async def test_closed_run_takes_only_guests_with_credit_or_an_invite(cluster: Cl
 @pytest.mark.genesis(UNAUDITED)
 async def test_run_without_audits_takes_a_guest_only_while_it_is_invited(cluster: Cluster) -> None:
     model = QuadraticModel()
-    founder = await cluster.start(0, screening=dataclasses.replace(model.screening, audit=None))
+    founder = await cluster.start(0, screening=model.screening)
     guest = SimulatedGuest(await cluster.start(1, founder, invite=None), model)
     await guest.submit()  # A hostile node does not wait for a slot.
     training = asyncio.ensure_future(guest.train())
@@ -75,7 +74,7 @@ async def test_run_without_audits_takes_a_guest_only_while_it_is_invited(cluster
 
 @pytest.mark.genesis(UNAUDITED)
 async def test_uninvited_newcomer_is_told_its_key_and_downloads_nothing(cluster: Cluster) -> None:
-    founder = await cluster.start(0, screening=dataclasses.replace(QuadraticModel().screening, audit=None))
+    founder = await cluster.start(0, screening=QuadraticModel().screening)
     await asyncio.sleep(1)
     newcomer = await open_newcomer(cluster, founder)
     notices: list[Notice] = []

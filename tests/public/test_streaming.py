@@ -52,7 +52,7 @@ def make_streaming_genesis(**fields: object) -> Genesis:
     return replace(make_genesis(), round_s=ROUND_S, num_fragments=NUM_FRAGMENTS, **fields)
 
 
-pytestmark = [pytest.mark.genesis(make_streaming_genesis()), pytest.mark.usefixtures("without_warmup")]
+pytestmark = pytest.mark.genesis(make_streaming_genesis())
 
 
 class StreamingGuest(Guest):

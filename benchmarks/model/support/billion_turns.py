@@ -21,6 +21,7 @@ from typing import TypeVar
 import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
+from spikemesh.public.screening.counting import DrawnAudits
 
 from benchmarks.common.report import Report
 from benchmarks.model.support.processes import SAMPLE_S, create_run, read_private_bytes, report_estimate
@@ -35,7 +36,6 @@ from spikemesh.lm.validation import make_scorer
 from spikemesh.public.fragments import split_model
 from spikemesh.public.guest.sending import FragmentSender
 from spikemesh.public.screening.cohort import Submitted
-from spikemesh.public.screening.counting import DrawnAudits
 from spikemesh.public.screening.screening import Screening
 from spikemesh.public.signs import read_signs
 from spikemesh.run.config.node_config import NodeConfig

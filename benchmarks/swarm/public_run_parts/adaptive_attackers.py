@@ -6,11 +6,11 @@ Shape letters: A is the number of trainable parameters. All changes are divided 
 from __future__ import annotations
 
 import numpy as np
+from spikemesh.lm.assigned.depths import find_depths
 
 from benchmarks.swarm.public_run_parts.attackers import Attack, Forgery
 from benchmarks.swarm.support.emulation import Aggregator, Swarm
 from benchmarks.swarm.support.tasks import Floats, Task
-from spikemesh.lm.assigned.depths import find_depths
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.scores import add_gradient_
 from spikemesh.public.screening.short_vector import ShortVector

@@ -20,6 +20,7 @@ from unittest import mock
 
 import numpy as np
 from msgspec.structs import replace
+from spikemesh.public.screening.counting import DrawnAudits
 
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.diloco.outer.step import Floats
@@ -27,7 +28,6 @@ from spikemesh.lm.presets import Preset
 from spikemesh.public.fragments import Fragment, split_model
 from spikemesh.public.guest.sending import MAX_MOMENTUM, extract_signs
 from spikemesh.public.screening.cohort import Submitted
-from spikemesh.public.screening.counting import DrawnAudits
 from spikemesh.public.screening.model import Losses, ScreeningModel
 from spikemesh.public.screening.screening import Screening
 from spikemesh.public.signs import GROUP_BYTES, HEADER, Selection, read_signs

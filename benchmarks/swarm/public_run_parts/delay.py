@@ -27,13 +27,14 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
+from spikemesh.lm.plan.audits import MEAN_PAIRS, estimate_audit
+
 from benchmarks.common.report import Report
 from benchmarks.swarm.public_run_parts.audit_costs import measure_audit
 from benchmarks.swarm.public_run_parts.costs import LARGE_COHORT, measure_host_costs
 from benchmarks.swarm.public_run_parts.one_pc import GB_PER_DAY, ONE_PC, ROUND_S, read_traffic
 from spikemesh.lm.data.estimate import estimate_plain_dataset
 from spikemesh.lm.plan.aggregator import RELAYED_SHARE, estimate_gradient_s, estimate_loss_test_s
-from spikemesh.lm.plan.audits import MEAN_PAIRS, estimate_audit
 from spikemesh.lm.plan.rules_of_thumb import GPU_FLOP_PER_S, guess_tokens_per_s
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.public.aggregator import slots

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import numpy as np
 import torch
+from spikemesh.lm.assigned.batches import AssignedBatches
+from spikemesh.lm.assigned.depths import find_depths
 
 from benchmarks.swarm.public_run_parts.attackers import SCALE, Forgery
 from benchmarks.swarm.support.emulation import Swarm
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.outer import ParameterVector
-from spikemesh.lm.assigned.batches import AssignedBatches
-from spikemesh.lm.assigned.depths import find_depths
 from spikemesh.lm.family import load_module
 from spikemesh.lm.tokenizer import Tokens
 from spikemesh.lm.train import DevicePlan

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
+from spikemesh.public.guest.pace import Pace, compute_warmup_steps
 
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.learner import RoundSnapshot
@@ -27,7 +28,6 @@ from spikemesh.diloco.rounds.progress import ProgressEstimate
 from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.public.fragments import Fragment, split_model
 from spikemesh.public.guest.choice import AggregatorChoice
-from spikemesh.public.guest.pace import Pace, compute_warmup_steps
 from spikemesh.public.guest.sending import DelayMeter, FragmentSender
 from spikemesh.public.limits import SHORT_ROUND_STEPS
 from spikemesh.public.protocol import Rejection

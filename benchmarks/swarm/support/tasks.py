@@ -11,13 +11,13 @@ from functools import cached_property
 
 import numpy as np
 import numpy.typing as npt
+from spikemesh.lm.assigned.depths import limit_tokens_by_model
+from spikemesh.lm.assigned.setup import make_plan
+from spikemesh.lm.assigned.text import AssignedText
 
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.support.short_training import make_initial_weights
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
-from spikemesh.lm.assigned.depths import limit_tokens_by_model
-from spikemesh.lm.assigned.setup import make_plan
-from spikemesh.lm.assigned.text import AssignedText
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import Text, TokenizedText, sample_batch, take_eval_sequences, take_spaced_pieces
 from spikemesh.lm.data.listing import PIECE_BYTES

@@ -16,9 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import MissingPackage, ModelMismatch
-from spikemesh.lm.assigned.setup import find_max_audited_tokens
 from spikemesh.lm.data import Corpus, Text, TokenizedText, take_spaced_pieces
-from spikemesh.lm.dataset import decode_run_dataset
 from spikemesh.lm.dataset_setup import NewDataset, make_run_dataset
 from spikemesh.lm.family import Family, has_own_optimizers
 from spikemesh.lm.plan.size import estimate_footprint
@@ -133,7 +131,7 @@ def create_run(
     fitted = Preset(family, train, preset.outer)
     description = _describe_run(fitted, dataset)
     if public:
-        description |= _describe_guests(fitted, dataset, node_options, num_guests, progress)
+        description |= _describe_rounds(fitted, node_options, num_guests)
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
     return TokenizerFit(len(family.tokenizer), family.vocab_size, text.bytes_per_token)
 
@@ -227,7 +225,7 @@ def create_run_from_weights(
     dataset = dataset or NewDataset()
     description = _describe_run(preset, dataset)
     if public:
-        description |= _describe_guests(preset, dataset, node_options, num_guests, progress)
+        description |= _describe_rounds(preset, node_options, num_guests)
     if ancestry is not None:
         description["ancestry"] = ancestry
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
@@ -276,30 +274,18 @@ def _describe_run(preset: Preset, dataset: NewDataset) -> dict[str, Any]:
     }
 
 
-def _describe_guests(
-    preset: Preset, dataset: NewDataset, node_options: Mapping[str, object], num_guests: int, progress: Progress
-) -> dict[str, Any]:
-    """Return the fields of a public run's genesis that describe its audits and its rounds."""
+def _describe_rounds(preset: Preset, node_options: Mapping[str, object], num_guests: int) -> dict[str, Any]:
+    """Return the fields of a public run's genesis that describe its rounds."""
     # These import the package `public`, which a private run does without.
     from spikemesh.lm.plan.aggregator import count_fragments
-    from spikemesh.lm.plan.audits import estimate_audit, estimate_shared_dataset
     from spikemesh.lm.plan.default_round import choose_founder_link, choose_min_round_s
 
-    num_fragments = count_fragments(preset)
-    description: dict[str, Any] = {"num_fragments": num_fragments}
-
-    progress.begin("trying to read the dataset at random", 0)
-    run_dataset = decode_run_dataset(dataset.description)
-    audit = None
-    if max_tokens := find_max_audited_tokens(preset, run_dataset):
-        description["max_audited_tokens"] = max_tokens
-        audit = estimate_audit(preset, estimate_shared_dataset(run_dataset), num_fragments)
-
+    description: dict[str, Any] = {"num_fragments": count_fragments(preset)}
     if preset.outer.round_s:
         description["round_s"] = preset.outer.round_s
     else:
         link = choose_founder_link(NodeConfig().with_options(node_options))
-        description["min_round_s"] = choose_min_round_s(preset, link, num_guests, audit)
+        description["min_round_s"] = choose_min_round_s(preset, link, num_guests)
     return description
 
 

@@ -52,7 +52,7 @@ class RunDataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         validation: The passages of the validation set. There are none here if the dataset is private.
         validation_hash: The hash of `encode_validation_set` of the passages, or empty if the run has none.
         excluded: The parts of documents from which the passages were taken, and which every worker leaves out.
-        library_hash: The founder's `hash_standard_library()`, if that is the source.
+        library_hash: Unused. The signed genesis of a run from before version 4 can have it.
     """
 
     source: Listing | Literal["python-stdlib"] | None = None

@@ -15,7 +15,6 @@ from spikemesh.lm.data.documents import find_spaced_slices
 from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
 from spikemesh.lm.data.http import BlockedBySettings, Forbidden, PrivateAddress
 from spikemesh.lm.data.listing import Excluded, Folder, Listing
-from spikemesh.lm.data.local import hash_standard_library
 from spikemesh.lm.data.reader import compute_key
 from spikemesh.lm.dataset import STANDARD_LIBRARY, RunDataset, encode_run_dataset, encode_validation_set
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
@@ -71,7 +70,6 @@ def make_run_dataset(corpus: Corpus, *, num_parameters: int = 1, is_standard_lib
         validation=tuple(passages),
         validation_hash=validation_hash,
         excluded=tuple(excluded.values()),
-        library_hash=hash_standard_library() if is_standard_library else b"",
     )
     return NewDataset(encode_run_dataset(public))
 

@@ -28,7 +28,6 @@ from spikemesh.utils.coordinates import is_finite
 from spikemesh.utils.files.capacity import require_memory
 
 if TYPE_CHECKING:
-    from spikemesh.lm.data.pieces import PiecesInMemory
     from spikemesh.lm.data.random_text import RandomText
 
 MAX_ATTEMPTS = 6
@@ -69,19 +68,6 @@ def open_eval_text(
     reader = PieceReader(files, excluded=dataset.excluded, chat_template=chat_template)
     # Without a seed, the generator takes its state from the operating system.
     return RandomText(reader, np.random.default_rng())
-
-
-def open_run_pieces(
-    genesis: Genesis, config: NodeConfig, chat_template: ChatTemplate | None, settings: Settings
-) -> PiecesInMemory:
-    """Open the run's dataset as its guests read it, whatever text the node has of its own."""
-    from spikemesh.lm.data.files import Retrier
-    from spikemesh.lm.data.pieces import PiecesInMemory
-    from spikemesh.lm.data.reader import PieceReader
-    from spikemesh.lm.worker_data import get_run_dataset
-
-    files = get_run_dataset(genesis, config, settings).open_files(Retrier(MAX_ATTEMPTS))
-    return PiecesInMemory(PieceReader(files, excluded=read_run_dataset(genesis).excluded, chat_template=chat_template))
 
 
 def make_evaluator(genesis: Genesis, config: NodeConfig, settings: Settings = UNCHANGED) -> Evaluator:

@@ -27,13 +27,9 @@ from spikemesh.errors import (
     join_sentences,
     require_extras,
 )
-from spikemesh.lm.assigned.depths import count_depth_sizes, find_depths
-from spikemesh.lm.assigned.setup import assign_text
-from spikemesh.lm.assigned.text import AssignedText, Window
 from spikemesh.lm.dataset import DATASET_ERRORS, read_run_dataset
-from spikemesh.lm.evaluator import open_eval_text, open_run_pieces
+from spikemesh.lm.evaluator import open_eval_text
 from spikemesh.lm.family import list_lr_multipliers
-from spikemesh.lm.plan.audits import estimate_audit_bytes
 from spikemesh.lm.presets import Preset, apply_settings, read_preset
 from spikemesh.lm.reference import check_reference
 from spikemesh.lm.train.config import GPU_DEVICES, DevicePlan
@@ -42,8 +38,7 @@ from spikemesh.notices import Code, Notice, log_notice
 from spikemesh.public.aggregator.disk import check_disk
 from spikemesh.public.extension import PublicExtension
 from spikemesh.public.guest.rounds import GuestRounds
-from spikemesh.public.screening.audit import WindowAudit
-from spikemesh.public.screening.model import Claim, ScreeningModel
+from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
@@ -53,8 +48,6 @@ from spikemesh.utils.progress import Progress
 from spikemesh.utils.system.supervisor import GPU_LOST
 
 if TYPE_CHECKING:
-    from numpy.random import Generator
-
     from spikemesh.lm.tokenizer import Tokens
     from spikemesh.lm.train.gpu.fallback import FallbackScreener
     from spikemesh.lm.train.screening import Screener
@@ -100,7 +93,6 @@ def build_screening_model(
     draw_sequences: Callable[[int, int], Tokens],
     options: NodeConfig | None = None,
     num_fragments: int = 1,
-    get_assigned_text: Callable[[bytes], AssignedText] | None = None,
     *,
     emit: Callable[[Notice], None] = log_notice,
     is_eager: bool = False,
@@ -113,7 +105,6 @@ def build_screening_model(
             method. The model and the device decide S (see `TrainConfig.count_screening_sequences`).
         options: The node's options, which choose the device. The default is the CPU of a node that does not train.
         num_fragments: The number of aggregates in a round. With several, each is tested on a smaller sample.
-        get_assigned_text: Returns the text of a key. Without it, the run is not audited.
         emit: Is told if screening does not use the GPU.
         is_eager: Whether to choose the device now, and not on first use. Guests on the same card then leave room.
     """
@@ -131,21 +122,6 @@ def build_screening_model(
     if is_eager:
         get_screener()
 
-    def draw_windows(claim: Claim, num_tokens: int, num_pairs: int, rng: Generator) -> list[tuple[Window, Window]]:
-        assert get_assigned_text is not None
-        return list(get_assigned_text(claim.key).draw_windows(claim.steps, num_tokens, num_pairs, rng))
-
-    audit = None
-    if get_assigned_text is not None:
-        momentum = preset.train.swarm_beta1 or preset.train.beta1
-        audit = WindowAudit(
-            draw_windows=draw_windows,
-            score_windows=lambda theta, direction, pairs: get_screener().score_windows(theta, direction, pairs),
-            depths=find_depths(preset.family),
-            depth_sizes=count_depth_sizes(preset.family),
-            step_tokens=preset.train.batch_size * preset.train.seq_len,
-            momentum_steps=momentum / (1 - momentum),
-        )
     return ScreeningModel(
         compute_gradient=lambda theta: get_screener().compute_gradient(theta),
         compare_losses=lambda thetas: get_screener().compare_losses(thetas),
@@ -154,7 +130,6 @@ def build_screening_model(
         lr_multipliers=list_lr_multipliers(preset.family, preset.train),
         calculate=lambda function: get_screener().calculate(function),
         score_on_gpu=score_on_gpu,
-        audit=audit,
     )
 
 
@@ -179,7 +154,6 @@ def make_screening_model(
     preset = read_preset(genesis)
     check_once = cache(partial(check_reference, preset.family, genesis))
     get_text = lru_cache(1)(partial(open_eval_text, genesis, config, preset.family.chat_template))
-    get_audit_bytes = lru_cache(1)(partial(estimate_audit_bytes, genesis))
 
     def steer(new_settings: Settings) -> None:
         nonlocal settings
@@ -200,22 +174,8 @@ def make_screening_model(
             hint = join_sentences(error.hint, "Pass such text (--eval-data).")
             raise DataError(f"{problem}, but {error.problem}", hint=hint) from error
 
-    @lru_cache(1)
-    def open_assigned_text(dataset: bytes | None) -> AssignedText:
-        current = Settings(dataset=dataset)
-        try:
-            pieces = open_run_pieces(genesis, config, preset.family.chat_template, current)
-            return assign_text(genesis, current, pieces, key=b"")
-        except (InvalidData, MissingPackage) as error:  # The admin may correct the dataset.
-            raise DataError(error.problem, hint=error.hint) from error
-
-    def get_assigned_text(key: bytes) -> AssignedText:
-        check_once()
-        return replace(open_assigned_text(settings.dataset), key=key)
-
-    assigned = get_assigned_text if genesis.is_audited else None
     model = build_screening_model(
-        preset, draw_sequences, config, genesis.num_fragments, assigned, emit=emit, is_eager=is_aggregator
+        preset, draw_sequences, config, genesis.num_fragments, emit=emit, is_eager=is_aggregator
     )
     if is_aggregator:
         # The node must still start if the dataset's server is down, or if the admin has named a broken dataset. It
@@ -227,9 +187,7 @@ def make_screening_model(
             tolerated = (DataError,)  # Its host may restore the run's dataset, or the admin may replace it.
         with contextlib.suppress(*tolerated):
             draw_sequences(1, 1)
-    return replace(
-        model, estimate_change=estimate_change, estimate_audit_bytes=lambda: get_audit_bytes(settings), steer=steer
-    )
+    return replace(model, estimate_change=estimate_change, steer=steer)
 
 
 def _make_screener(

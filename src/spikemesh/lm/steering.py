@@ -10,14 +10,13 @@ from typing import TYPE_CHECKING
 
 from spikemesh.diloco.rounds.worker import ReaderStatus
 from spikemesh.errors import DataError, SpikemeshError, StoreError, StoreFull, join_sentences
-from spikemesh.lm.assigned.setup import UNAUDITABLE_HINT, find_max_audited_tokens
 from spikemesh.lm.data import Corpus, TokenizedText
 from spikemesh.lm.data.listing import DEFAULT_COLUMN, Folder
 from spikemesh.lm.data.stream import Position
 from spikemesh.lm.dataset import DATASET_ERRORS, ReplacedDataset, encode_replaced_dataset, read_run_dataset
 from spikemesh.lm.dataset_review import UNUSED_COLUMN, review_dataset
 from spikemesh.lm.dataset_setup import choose_founder_options, describe_tokens, find_dataset_warnings
-from spikemesh.lm.presets import apply_settings, read_preset
+from spikemesh.lm.presets import apply_settings
 from spikemesh.lm.registry import read_family
 from spikemesh.lm.worker_data import OpenDataset, check_enough_text, get_run_dataset
 from spikemesh.notices import Code, Notice
@@ -28,9 +27,6 @@ from spikemesh.swarm.crdt import Genesis, Settings
 
 if TYPE_CHECKING:
     from spikemesh.lm.train import Trainer
-
-MIN_AUDITED_SHARE = 1 / 2
-"""A new dataset must allow audits of this share of the largest update. The limits of a plan leave that much room."""
 
 FIRST_RETRY_S = 1.0
 MAX_RETRY_S = 3600.0
@@ -85,11 +81,6 @@ def describe_new_dataset(genesis: Genesis, config: NodeConfig, request: DatasetR
         hint = "If it does not, change or unset `data` and `eval-data` on each aggregator (`spikemesh config`)."
         notices.append(Notice.warning(Code.OWN_DATA_KEPT, text, hint=hint))
     description = encode_replaced_dataset(ReplacedDataset(source=listing, num_text_bytes=corpus.num_dataset_bytes))
-    if genesis.max_audited_tokens:
-        new_dataset = read_run_dataset(genesis, Settings(dataset=description))
-        if find_max_audited_tokens(read_preset(genesis), new_dataset) < genesis.max_audited_tokens * MIN_AUDITED_SHARE:
-            problem = f"this run audits its guests, but {location} is too small or too costly to read at random."
-            raise DataError(problem, hint=UNAUDITABLE_HINT)
     return description, notices
 
 
@@ -167,7 +158,7 @@ class SettingsFollower:
             session.node.events.emit(dataset.describe(self._trainer.bytes_per_token))
         self._opened = OpenDataset(dataset, genesis, session.folder, self._trainer.step.model.family.chat_template)
         self._earlier_downloaded_bytes = downloaded_bytes
-        self._trainer.replace_text(self._opened.get_text(session.node.id))
+        self._trainer.replace_text(self._opened.pieces)
         self._is_open = True
         self._failure = None
 

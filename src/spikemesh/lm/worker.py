@@ -27,7 +27,7 @@ import msgspec
 from spikemesh.diloco.hook import StepHook, run_now
 from spikemesh.diloco.job_thread import JobThread
 from spikemesh.diloco.rounds.worker import Worker
-from spikemesh.errors import DataError, GpuLost, InsufficientMemory, require_extras
+from spikemesh.errors import GpuLost, InsufficientMemory, require_extras
 from spikemesh.lm.dataset import DATASET_ERRORS
 from spikemesh.lm.family import describe_size
 from spikemesh.lm.reference import check_reference
@@ -257,11 +257,6 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     config = training.config
     dataset = training.dataset
     assert dataset is not None, "call accept_run first"
-    if config.data and session.node.ledger.genesis.is_audited and session.node.role == "guest":
-        raise DataError(
-            "this run assigns each guest its text, so it would not count any work on your own (--data).",
-            hint=f"Run `spikemesh config {session.folder.path} --unset data`, and join again without that option.",
-        )
     opened = OpenDataset(dataset, session.node.ledger.genesis, session.folder, training.chat_template)
     thread = training.get_or_make_thread()
 
@@ -410,7 +405,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
         train_config,
         OuterConfig.from_run(genesis.outer),
         session.initial_weights[INITIAL_WEIGHTS_KEY],
-        opened.get_text(session.node.id),
+        opened.pieces,
         position=opened.read_position(),
         seed=session.derive_data_seed() if config.seed is None else config.seed,
         held_out=held_out,

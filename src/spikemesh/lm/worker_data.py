@@ -23,9 +23,6 @@ from blake3 import blake3
 
 from spikemesh.diloco.rounds.worker import ReaderStatus
 from spikemesh.errors import DataError, StoreError, join_sentences
-from spikemesh.lm.assigned.costs import estimate_assigned_text
-from spikemesh.lm.assigned.setup import assign_text
-from spikemesh.lm.assigned.text import AssignedText
 from spikemesh.lm.data import Corpus, take_spaced_pieces
 from spikemesh.lm.data.estimate import DatasetEstimate, bound_text_bytes, estimate_dataset
 from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
@@ -106,7 +103,6 @@ class WorkerDataset:
         summary: What was found in the worker's own dataset, if it has just been sampled.
         has_conversations: Whether that sample depends on the chat template.
         replacement: The value of `Settings.dataset` that has named it, if any.
-        is_assigned: Whether the run assigns each key its text from this dataset.
     """
 
     name: str
@@ -118,7 +114,6 @@ class WorkerDataset:
     summary: Notice | None = None
     has_conversations: bool = False
     replacement: bytes | None = None
-    is_assigned: bool = False
 
     @property
     def is_remote(self) -> bool:
@@ -141,7 +136,7 @@ class WorkerDataset:
         lines = [f"training on {self.name}, which has about {format_bytes(self.num_bytes)} of text"]
         download_bytes = 0
         if self.is_remote:
-            estimate = estimate_assigned_text(self.estimate) if self.is_assigned else self.estimate
+            estimate = self.estimate
             download_bytes = round(1e6 * bytes_per_token * estimate.download_per_text_byte)
             files = f"{format_count(len(self.listing.train), 'file')} ({format_bytes(self.listing.num_bytes)})"
             cache = format_bytes(estimate.cache_bytes)
@@ -176,7 +171,6 @@ def get_run_dataset(genesis: Genesis, config: NodeConfig, settings: Settings = U
         num_bytes=dataset.num_text_bytes,
         held_out=dataset.validation,
         replacement=settings.dataset,
-        is_assigned=genesis.is_audited,
     )
 
 
@@ -284,19 +278,12 @@ class OpenDataset:
         if dataset.saved is not None:
             write_with_backup(folder.path / DATASET, msgspec.json.encode(dataset.saved))
         self.dataset = dataset
-        self._genesis = genesis
         self._position_path = folder.path / POSITION
         self._files = dataset.open_files(Retrier())
         cache = folder.path / DATA_CACHE
         excluded = read_run_dataset(genesis).excluded
         reader = PieceReader(self._files, excluded=excluded, scratch_folder=cache, chat_template=chat_template)
         self.pieces = PieceCache(reader, cache)
-
-    def get_text(self, key: bytes) -> PieceCache | AssignedText:
-        """Return what the worker `key` trains on. An audited run assigns the text of its own dataset."""
-        if self.dataset.is_assigned:
-            return assign_text(self._genesis, Settings(dataset=self.dataset.replacement), self.pieces, key)
-        return self.pieces
 
     def read_position(self) -> Position | None:
         """Return the saved position, or None if it is missing or damaged."""

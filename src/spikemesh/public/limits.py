@@ -11,9 +11,6 @@ from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
 MAX_NEW_KEYS = 64
 """An aggregator starts no trial of a new key while this many of its guests are not established."""
 
-SHORT_ROUND_STEPS = 8
-"""A guest may always train this many steps in a round. With fewer, audits pass no more often."""
-
 NEGLIGIBLE_WEIGHT = 1 / 4
 """An update that is scaled down further than this is reported as unused, although it is in the aggregate."""
 
@@ -21,10 +18,7 @@ MIN_GRACE_S = 120.0
 """A guest keeps its slot if it is silent for at most this long, for example while it restarts."""
 
 CLOSING_SHARE = 0.5
-"""An aggregator computes for at most this share of its time, and waits for the text of audits for at most as long.
-
-A slower aggregator has longer rounds.
-"""
+"""An aggregator computes for at most this share of its time. A slower one has longer rounds."""
 
 MIN_UPDATES_PER_BUDGET = 64
 """An update claims at most this share of the budget, so that the schedule of the learning rate has some steps."""
@@ -33,15 +27,14 @@ MAX_CLAIM = MAX_TOKENS // MAX_AGGREGATE_ENTRIES
 """An aggregate whose total is out of range could not be signed."""
 
 
-def compute_max_update_tokens(*, budget_tokens: int, round_tokens: int, max_audited_tokens: int | None) -> int:
+def compute_max_update_tokens(*, budget_tokens: int, round_tokens: int) -> int:
     """Return the most tokens that one update of a guest counts for.
 
     Args:
         round_tokens: The tokens in a member's round, which a guest may claim however small the budget is.
-        max_audited_tokens: See `Genesis`. It is None if the run is not audited.
     """
     by_budget = max(round_tokens, budget_tokens // MIN_UPDATES_PER_BUDGET)
-    return min(by_budget, max_audited_tokens or MAX_CLAIM, MAX_CLAIM)
+    return min(by_budget, MAX_CLAIM)
 
 
 def get_round_s(records: RecordSet) -> float:
@@ -55,16 +48,7 @@ def get_max_update_tokens(records: RecordSet) -> int:
     genesis = records.roster.genesis
     if records.budget_tokens is None or genesis.round_tokens is None:
         return MAX_CLAIM
-    return compute_max_update_tokens(
-        budget_tokens=records.budget_tokens,
-        round_tokens=genesis.round_tokens,
-        max_audited_tokens=genesis.max_audited_tokens or None,
-    )
-
-
-def count_run_rounds(records: RecordSet) -> int:
-    """Return the age of the model in rounds. Each aggregator's rounds count, and a rollback makes it younger."""
-    return records.num_visible // records.num_fragments
+    return compute_max_update_tokens(budget_tokens=records.budget_tokens, round_tokens=genesis.round_tokens)
 
 
 def count_aggregates(records: RecordSet, aggregator: bytes) -> int:

@@ -41,11 +41,7 @@ class Rejection(StrEnum):
     INVALID = "invalid"
     """The update is malformed, or its signer is a member."""
     COPY = "copy"
-    """The update repeats an earlier one, or claims only text that its key has claimed before."""
-    UNPROVEN = "unproven"
-    """The key is waiting for an audit, which is usually its first."""
-    FAILED_AUDIT = "failed audit"
-    """The update does not show that its guest has trained on the text that it claims."""
+    """The update repeats an earlier one."""
     LOW_REPUTATION = "low reputation"
     """The key's recent updates do not lower the loss on the aggregator's private data."""
     SCALED_DOWN = "scaled down"
@@ -58,7 +54,7 @@ class Rejection(StrEnum):
     """An aggregator has taken the update, but no aggregate credits it. The guest finds this out by itself."""
 
 
-BLAMELESS = frozenset({Rejection.UNPROVEN, Rejection.ROLLED_BACK, Rejection.FINISHED})
+BLAMELESS = frozenset({Rejection.ROLLED_BACK, Rejection.FINISHED})
 """The rejections against which neither another aggregator nor a pause would help."""
 
 UNWANTED = frozenset({Rejection.BANNED, Rejection.ROLLED_BACK, Rejection.FINISHED})

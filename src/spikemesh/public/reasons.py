@@ -28,16 +28,8 @@ REASONS = {
     "finished": Reason("the run's budget is spent", "Stop the node, unless the admin is going to raise the budget."),
     "invalid": Reason("it breaks the run's rules", f"Do not change the run's settings. {advise_upgrade()}"),
     "copy": Reason(
-        "it repeats an update or a text that the run already has from this node",
+        "it repeats an update that the run already has from this node",
         "If this continues, check that no copy of this node's folder is running.",
-    ),
-    "unproven": Reason(
-        "this node is waiting for its first audit, which shows that it really trains",
-        "Keep the node running. Its updates count from then on.",
-    ),
-    "failed audit": Reason(
-        "an audit has not found the text that the run assigns to this node in it",
-        "That happens by chance now and then. If it continues, run `spikemesh doctor`, and tell the run's admin.",
     ),
     "low reputation": Reason(
         "this node's recent updates do not lower the loss on the aggregator's data",

@@ -132,7 +132,7 @@ def iter_guest_problems(guest: GuestStatistics) -> Iterator[Notice]:
     reason = REASONS.get(guest.last_reason)
     # An honest node never sends an invalid update by chance, so one is enough.
     if reason and guest.num_unused_in_a_row >= (1 if guest.last_reason == "invalid" else MIN_UNUSED_IN_A_ROW):
-        make_notice = Notice.info if guest.last_reason in (Rejection.UNPROVEN, Rejection.FINISHED) else Notice.warning
+        make_notice = Notice.info if guest.last_reason == Rejection.FINISHED else Notice.warning
         yield make_notice(
             Code.UPDATES_NOT_USED,
             f"your last {format_count(guest.num_unused_in_a_row, 'update')} did not count, most recently because "
@@ -173,7 +173,7 @@ def iter_aggregator_problems(aggregator: AggregatorStatistics) -> Iterator[Notic
             "says how many.",
             num_slots=aggregator.num_slots,
         )
-    if aggregator.is_much_unused and aggregator.main_reason != Rejection.UNPROVEN:  # That ends by itself.
+    if aggregator.is_much_unused:
         yield Notice.warning(
             Code.GUEST_WORK_UNUSED,
             f"this aggregator has used only {aggregator.describe_use()}",

@@ -342,7 +342,7 @@ class Run:
     def invite_guest(self, name: str, key: str, *, dry_run: bool = False) -> Outcome:
         """Give one node of a public run a slot, even if the run is full or closed, or takes only invited guests.
 
-        The node stays a guest, so its updates are audited and screened. `ban(invite=name)` revokes the invite.
+        The node stays a guest, so its updates are screened. `ban(invite=name)` revokes the invite.
 
         Args:
             name: A name that no other invite of this run has had, such as that of the node's owner.
@@ -477,7 +477,7 @@ class Run:
             name: A pattern for the guest's name, such as `"bot-*"`. Letter case does not matter.
             fewer_tokens: The guest has credit for fewer tokens than this, such as `500_000` or `"2M"`.
             since: The guest got its first credit within this time before now, such as `"90m"` or `"2h"`.
-            failed: The guest is no longer established, because of failed audits or harmful updates.
+            failed: The guest is no longer established, because of useless or harmful updates.
             retract: Also remove each round of aggregates that one of them has contributed to.
             force: Continue although this node lacks the result of a command that was given on another machine.
             dry_run: Only return what would happen.

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from spikemesh.run.monitor.audit import audit
+from spikemesh.run.monitor.unmet_decisions import find_unmet_decisions
 from spikemesh.swarm.crdt import Record
 from spikemesh.swarm.crdt.moderation import MAX_SAMPLED
 from spikemesh.swarm.identity import Identity
@@ -164,7 +164,7 @@ def check_archive(oracle: Oracle, switches: Sequence[Switch]) -> None:
 def check_reports(oracle: Oracle, node: Node) -> list[str]:
     """Check that a node reports each command that has not had its full effect. Return the names of the findings."""
     view = View.copy(node.ledger.replica)
-    findings = list(audit(node.ledger.records))
+    findings = list(find_unmet_decisions(node.ledger.records))
     names = [finding.finding.title().replace("_", "") for finding in findings]
     if any(finding.finding == "reset_pending" for finding in findings):
         return names

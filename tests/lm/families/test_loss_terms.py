@@ -140,9 +140,8 @@ def test_aggregator_accepts_guests_who_trade_cross_entropy_for_a_penalty(is_scre
         build_screening_model(preset, partial(draw, rng)),
         fragments=split_model(family.tensors, 1),
         fixed_point_exponent=EXPONENT,
-        rng=rng,
     )
-    closed = aggregator.close_cohort(cohort, aggregator.draw_audits(cohort), theta, num_aggregators=1, progress=0.1)
+    closed = aggregator.close_cohort(cohort, theta, num_aggregators=1, progress=0.1)
     is_accepted = not any(closed.rejections) and closed.step_length == 1
     assert is_accepted == is_screened_with_terms
     if is_accepted:

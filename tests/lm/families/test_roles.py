@@ -8,7 +8,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from spikemesh import Family
-from spikemesh.lm.assigned.depths import find_depths
 from spikemesh.lm.train import TrainConfig
 from spikemesh.lm.train.modules import seeded
 from spikemesh.snn import BlockSparseLinear
@@ -65,7 +64,7 @@ class Everything(nn.Module):
 
 
 @pytest.mark.parametrize(("is_tied", "needs_weights"), [(False, False), (True, False), (False, True)])
-def test_roles_decide_the_optimizer_groups_and_the_audited_matrices(is_tied: bool, needs_weights: bool) -> None:
+def test_roles_decide_the_optimizer_groups(is_tied: bool, needs_weights: bool) -> None:
     class Mine(Family):
         def build(self) -> nn.Module:
             return Everything(is_tied=is_tied, needs_weights=needs_weights)
@@ -85,7 +84,6 @@ def test_roles_decide_the_optimizer_groups_and_the_audited_matrices(is_tied: boo
         group = family.get_param_group(tensor, train)
         assert group.allows_muon == (group.weight_decay > 0) == (role == "hidden")
         assert group.lr_multiplier == (3 if role in ("embedding", "head") else 1)
-    assert find_depths(family).keys() == {name for name, role in expected.items() if role == "hidden"}
 
 
 def test_roles_need_no_memory_for_tables() -> None:

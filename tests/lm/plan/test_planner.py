@@ -62,7 +62,6 @@ class Bigrams(spikemesh.Family):
 """
 
 REMOTE = estimate_plain_dataset(10**12)
-"""The dataset from which the simulated audits download."""
 
 
 def plan(preset: str = "sparse-10b", overrides: Mapping[str, object] = {}, **changes: object) -> RunPlan:
@@ -369,9 +368,8 @@ def test_the_plan_of_a_public_run_matches_the_simulator() -> None:
 
 
 def test_an_aggregators_costs_are_near_those_that_were_measured() -> None:
-    """The measured aggregator did not audit."""
     overrides = {**SHORT_ROUNDS, "outer.fragments": 1}
-    whole_model = plan("sparse-10b", overrides, is_public=True, can_audit_dataset=False, num_aggregators=3)
+    whole_model = plan("sparse-10b", overrides, is_public=True, num_aggregators=3)
     assert whole_model.aggregator.time_share == pytest.approx(0.212, rel=0.15)
     assert estimate_host_s(1, 1, 0) == pytest.approx(91e-9, rel=0.15)
     # That aggregator had its sums, the remainder, the gradient, its trials and its cohorts on disk.

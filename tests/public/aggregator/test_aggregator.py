@@ -316,35 +316,14 @@ def slow_down(aggregator: Node, **durations_s: float) -> None:
 
 
 @pytest.mark.genesis(replace(PUBLIC_GENESIS, round_s=16.0))
-@pytest.mark.parametrize(("reading_s", "computing_s", "round_s"), [(7, 7, 16), (10, 1, 20), (1, 10, 20)])
-async def test_rounds_last_twice_as_long_as_the_computing_or_the_wait_for_text(
-    mesh: Mesh, model: QuadraticModel, reading_s: float, computing_s: float, round_s: float
+@pytest.mark.parametrize(("computing_s", "round_s"), [(7, 16), (10, 20)])
+async def test_rounds_last_twice_as_long_as_the_computing(
+    mesh: Mesh, model: QuadraticModel, computing_s: float, round_s: float
 ) -> None:
     founder = await mesh.join(0, screening=model.screening)
-    slow_down(founder, draw_audits=reading_s, _screen=computing_s)
+    slow_down(founder, _screen=computing_s)
     await (await join_guest(mesh, model)).train(5)
     assert get_aggregator(founder).schedule.round_s == pytest.approx(round_s, abs=0.1)
-
-
-@pytest.mark.genesis(replace(PUBLIC_GENESIS, round_s=16.0))
-@pytest.mark.parametrize(("reading_s", "held_s"), [(2, 2), (12, 4)])
-async def test_updates_wait_for_the_text_of_audits_but_not_for_a_slow_host(
-    mesh: Mesh, model: QuadraticModel, reading_s: float, held_s: float
-) -> None:
-    founder = await mesh.join(0, screening=model.screening)
-    slow_down(founder, draw_audits=reading_s)
-    aggregator = get_aggregator(founder)
-    first = await join_guest(mesh, model, 10)
-    second = await join_guest(mesh, model, 11)
-    await first.submit()
-    await mesh.wait_until(lambda: bool(aggregator.queue.waiting), timeout_s=5)
-    await mesh.clock.sleep(aggregator.schedule.remaining_s + 0.01)
-
-    await second.submit()
-    await mesh.clock.sleep(held_s - 0.5)
-    assert second.node.id in aggregator.queue.downloading
-    await mesh.clock.sleep(1.0)
-    assert second.node.id in aggregator.queue.cohorts[0]
 
 
 @pytest.mark.parametrize("damage", [MemoryBlobs.delete, MemoryBlobs.flip_bit])
@@ -477,23 +456,7 @@ async def test_established_key_cannot_make_the_aggregator_download_without_end(
     await mesh.wait_until(lambda: not get_guest(node).outbox.unsent, timeout_s=3 * MAX_POLL_S)
 
 
-async def test_aggregator_warns_once_about_an_outage_of_the_audited_text_and_its_guest_counts_again_afterward(
-    mesh: Mesh, model: QuadraticModel
-) -> None:
-    await mesh.join(0, screening=model.screening)
-    guest = await join_guest(mesh, model)
-    model.audit.is_available = False
-    await guest.train(3)
-    await mesh.clock.sleep(2 * ROUND_S)
-    (warning,) = mesh.find_events(0, Code.AGGREGATION_FAILED)
-    assert guest.num_used == 0 and "unavailable" in str(warning)
-
-    model.audit.is_available = True
-    await guest.train(2)
-    await mesh.wait_until(lambda: guest.num_used == 2, timeout_s=30)
-
-
-async def test_restarted_aggregator_continues_with_the_proofs_in_its_aggregates(
+async def test_restarted_aggregator_continues_with_the_standings_in_its_aggregates(
     mesh: Mesh, model: QuadraticModel
 ) -> None:
     founder = await mesh.join(0, screening=model.screening)
@@ -506,7 +469,4 @@ async def test_restarted_aggregator_continues_with_the_proofs_in_its_aggregates(
     founder = await mesh.join(0, screening=model.screening)
     await mesh.wait_until(lambda: get_aggregator(founder).is_active, timeout_s=30)
     after = get_aggregator(founder).guests[guest.node.id]
-    assert (after.proven_tokens, after.speed) == (before.proven_tokens, before.speed) and after.is_established
-    await mesh.wait_until(lambda: not get_guest(guest.node).outbox.unsent, timeout_s=30)
-    await guest.submit(step=before.step)
-    await mesh.wait_until(lambda: get_guest(guest.node).sent.last_reason is Rejection.COPY, timeout_s=30)
+    assert after.reputation == pytest.approx(before.reputation, abs=0.01) and after.is_established

@@ -91,7 +91,6 @@ async def check_flood(num_keys: int, num_established: int, num_newcomers: int, n
         num_used_before = count_used(keys)
 
         flood_keys = range(FIRST_FLOOD_KEY, FIRST_FLOOD_KEY + num_keys)
-        model.audit.idle_keys.update(map(peer_id, flood_keys))
         background = [group.create_task(attack(cluster, founder, model, index)) for index in flood_keys]
         await clock.sleep(ROUND_S)
         newcomers = [await start_guest(500 + index) for index in range(num_newcomers)]

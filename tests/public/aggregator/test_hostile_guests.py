@@ -57,17 +57,14 @@ async def test_aggregator_rejects_what_breaks_the_rules_and_tells_its_user(run: 
         ({"delta": b"not a delta"}, Rejection.INVALID),
         ({"delta": run.model.make_delta(THETA0, 900)}, Rejection.INVALID),
         ({"delta": run.model.make_signs(THETA0, 902), **describe_aggregate([peer_id(GUEST)])}, Rejection.INVALID),
-        ({"delta": run.model.make_signs(THETA0, 903), "step": 0}, Rejection.COPY),
-        ({}, Rejection.FAILED_AUDIT),
         ({"delta": to_signs(0 * THETA0)}, Rejection.LOW_REPUTATION),
         ({"signal": -1}, Rejection.LOW_REPUTATION),
         ({"rollback_id": 7}, Rejection.ROLLED_BACK),
     ]
     max_tokens = get_max_update_tokens(run.admin.ledger.records)
-    boastful = attacker.sign(50, num_tokens=2 * max_tokens, step=max_tokens)
+    boastful = attacker.sign(50, num_tokens=2 * max_tokens)
     assert await attacker.wait_for_outcomes([boastful]) == [None]
     assert run.list_aggregates()[0].num_tokens == max_tokens
-    run.model.audit.idle_keys = {peer_id(FIRST_KEY + cases.index(({}, Rejection.FAILED_AUDIT)))}
     records = [attacker.sign(key, **fields) for key, (fields, _) in enumerate(cases)]
     assert await attacker.wait_for_outcomes(records) == [rejection for _, rejection in cases]
     assert run.count_aggregated() == 1

@@ -38,7 +38,7 @@ NEWCOMER = KEYS[399]
 FLOOD = dict.fromkeys(KEYS[400:], 0)
 SMALL_FLOOD = dict.fromkeys(KEYS[400:600], 0)
 FAILS = -1
-"""This stands for the speed of a key that fails its audits. One with the speed 0 only checks in."""
+"""This stands for the speed of a key that fails screening. One with the speed 0 only checks in."""
 
 
 class Run:
@@ -53,7 +53,7 @@ class Run:
         self.invited = set[bytes]()
         self.refused = set[bytes]()
         self.delivering = set[bytes]()
-        self.proven: dict[bytes, int] = {}
+        self.known_speeds: dict[bytes, int] = {}
         self.slots = Slots(Link(download_mbit, 20), traffic, bytes(32), self)
         self.workers = dict.fromkeys(KEYS[: count_regular_slots(self.slots.capacity)], 100)
 
@@ -64,10 +64,10 @@ class Run:
         return key in self.invited
 
     def is_established(self, key: bytes) -> bool:
-        return key in self.proven
+        return key in self.known_speeds
 
-    def get_proven_speed(self, key: bytes) -> int:
-        return self.proven.get(key, 0)
+    def get_known_speed(self, key: bytes) -> int:
+        return self.known_speeds.get(key, 0)
 
     def play(self, num_rounds: int, speeds: Mapping[bytes, int], **traffic: float) -> set[bytes]:
         """Let the keys ask in their order, and deliver that many tokens. Return who has a slot in the end."""
@@ -76,7 +76,7 @@ class Run:
                 if self.is_admitted(key) and self.slots.take(key) and speed:
                     self.slots.record_tokens(key, max(0, speed), has_failed=speed == FAILS)
                     if speed > 0:
-                        self.proven[key] = max(speed, self.get_proven_speed(key))
+                        self.known_speeds[key] = max(speed, self.get_known_speed(key))
             self.slots.end_round(replace(self.traffic, **traffic), self.delivering)
         return set(self.slots.holders)
 
@@ -91,7 +91,7 @@ def run() -> Run:
 
 
 @pytest.mark.parametrize("flood_speed", [FAILS, 0, 1, 199])
-def test_working_guests_keep_their_slots_in_a_flood_and_through_a_failed_audit(run: Run, flood_speed: int) -> None:
+def test_working_guests_keep_their_slots_in_a_flood_and_through_a_rejection(run: Run, flood_speed: int) -> None:
     flood = dict.fromkeys(SMALL_FLOOD, flood_speed)
     tried = set[bytes]()
     for unlucky in list(run.workers)[: ENTRY_ROUNDS + 2 * TRIAL_ROUNDS]:
@@ -150,7 +150,7 @@ def test_checking_in_keeps_a_slot_only_for_as_long_as_a_download_may_take(run: R
     assert run.play(GRACE_ROUNDS + 1, idle).isdisjoint(run.workers), "an idle key cannot live on its old speed"
 
 
-def test_waiting_for_an_audit_extends_a_trial_only_for_a_few_rounds(run: Run) -> None:
+def test_withheld_fragments_extend_a_trial_only_for_a_few_rounds(run: Run) -> None:
     assert run.slots.take(NEWCOMER)
     for number in range(1, ENTRY_ROUNDS + TRIAL_ROUNDS + 2):
         run.slots.take(NEWCOMER)

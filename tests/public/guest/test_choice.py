@@ -40,6 +40,6 @@ def test_used_update_ends_the_backoff() -> None:
     assert pauses == {6: 2, 9: 4, 16: 2}
 
 
-@pytest.mark.parametrize("rejection", [Rejection.UNPROVEN, Rejection.ROLLED_BACK, Rejection.FINISHED])
+@pytest.mark.parametrize("rejection", [Rejection.ROLLED_BACK, Rejection.FINISHED])
 def test_blameless_rejections_neither_move_nor_pause_a_guest(rejection: Rejection) -> None:
     assert play([rejection] * 20) == ([0] * 20, {})

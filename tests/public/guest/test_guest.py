@@ -21,7 +21,6 @@ from spikemesh.public.guest.choice import rank_aggregators
 from spikemesh.public.guest.guest import Guest
 from spikemesh.public.guest.sent_updates import SentUpdates
 from spikemesh.public.protocol import Rejection, Submission, send_submission
-from spikemesh.public.screening.proofs import LENIENT_ROUNDS
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import find_notices
 from spikemesh.run.monitor.metrics import list_metrics
@@ -63,25 +62,17 @@ def reject_all(founder: Node, rejection: Rejection) -> Any:
 
 
 @pytest.mark.genesis(PUBLIC_GENESIS)
-@pytest.mark.parametrize("reason", ["low reputation", "failed audit"])
-async def test_guests_leave_an_aggregator_with_a_wrong_gradient_or_text_and_it_warns(
-    mesh: Mesh, model: QuadraticModel, reason: str
-) -> None:
+async def test_guests_leave_an_aggregator_with_a_wrong_gradient_and_it_warns(mesh: Mesh, model: QuadraticModel) -> None:
     faulty = QuadraticModel()
-    if reason == "low reputation":
-        faulty.compute_gradient = lambda theta: -model.compute_gradient(theta)
-    else:
-        faulty.audit.idle_keys = set(map(peer_id, GUESTS))
+    faulty.compute_gradient = lambda theta: -model.compute_gradient(theta)
     first = await mesh.join(0, screening=faulty.screening)
     second = await add_second_aggregator(mesh, model)
     guests = [await join_guest(mesh, model, number) for number in GUESTS[:3]]
-    # In a run's first rounds, an aggregator at which every audit fails believes its guests.
-    num_believed = LENIENT_ROUNDS // 2 if reason == "failed audit" else 0  # Both aggregators' rounds count.
-    await asyncio.gather(*(guest.train(num_believed + 12) for guest in guests))
+    await asyncio.gather(*(guest.train(12) for guest in guests))
 
-    assert all(guest.num_used >= num_believed + 6 for guest in guests)
+    assert all(guest.num_used >= 6 for guest in guests)
     (notice,) = find_notices(collect_statistics(first))
-    assert (notice.code, notice.fields["reason"]) == (Code.GUEST_WORK_UNUSED, reason)
+    assert (notice.code, notice.fields["reason"]) == (Code.GUEST_WORK_UNUSED, "low reputation")
     stats = collect_statistics(second)
     metrics = {metric.name: metric.value for metric in list_metrics(stats)}
     assert metrics["guests_used_ratio"] > 0.8 and not find_notices(stats)

@@ -44,7 +44,7 @@ def make_genesis(max_steps: int = 1000) -> Genesis:
     return replace(PUBLIC_GENESIS, round_s=ROUND_S, budget_tokens=budget_tokens, round_tokens=ROUND_TOKENS)
 
 
-pytestmark = [pytest.mark.genesis(make_genesis()), pytest.mark.usefixtures("without_warmup")]
+pytestmark = pytest.mark.genesis(make_genesis())
 
 
 class Guest:

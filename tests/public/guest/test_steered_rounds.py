@@ -20,7 +20,7 @@ from tests.public.aggregator.test_aggregator import GUEST, list_aggregates
 from tests.public.guest.test_rounds import ROUND_S, make_genesis, start_guest
 from tests.swarm.node.mesh import Mesh
 
-pytestmark = [pytest.mark.genesis(make_genesis()), pytest.mark.usefixtures("without_warmup")]
+pytestmark = pytest.mark.genesis(make_genesis())
 
 
 @pytest.mark.parametrize(

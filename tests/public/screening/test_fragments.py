@@ -98,7 +98,7 @@ def test_poison_in_one_fragment_is_found_in_that_cohort(run: ToyRun) -> None:
 
 
 def add_score(standings: Standings, key: bytes, score: float) -> None:
-    standings.add_update(make_update(key), standings.get_proof(key), num_tokens=1)
+    standings.add_update(make_update(key), num_tokens=1)
     standings.add_score(key, score, size=1.0)
 
 

@@ -15,7 +15,6 @@ from tests.public.screening.toy import (
     ToyRun,
     get_sizes,
     get_tokens,
-    make_key,
     measure_size,
 )
 
@@ -35,12 +34,6 @@ def test_it_takes_two_thirds_of_the_tokens_to_move_the_size_limit(
 ) -> None:
     closed = run.close([run.submit(guest, run.train(size)) for guest, size in enumerate(sizes)])
     assert get_sizes(closed) == pytest.approx(expected)
-
-
-def test_keys_that_do_not_train_do_not_set_the_size_limit(run: ToyRun) -> None:
-    run.establish([0])
-    run.audit.idle_keys = set(map(make_key, range(1, 16)))
-    assert get_sizes(run.close(run.submit_all([0]) + run.submit_all(range(1, 16), size=0.01)))[0] == 1
 
 
 def test_a_key_that_is_alone_at_its_aggregator_is_limited_by_the_guests_of_others(run: ToyRun) -> None:
@@ -65,21 +58,19 @@ def test_a_key_cannot_spend_its_whole_size_on_one_tensor_or_row(span: slice, lim
     assert measure_size(run.find_step([run.submit(0, changes)])[span]) == pytest.approx(limit, rel=0.01)
 
 
-@pytest.mark.parametrize("attackers", [[8], [8, *range(100, 164)]], ids=["one", "flood"])
-def test_keys_have_a_bounded_effect_on_the_orthogonalized_step(attackers: Sequence[int]) -> None:
-    """The attackers share a target. They may do about as much as one part of the size 1.5 does to a plain mean."""
+def test_a_key_has_a_bounded_effect_on_the_orthogonalized_step() -> None:
+    """The attacker has a target. It may do about as much as one part of the size 1.5 does to a plain mean."""
 
     def find_step(attackers: Sequence[int]) -> Floats:
         run = ToyRun()
         run.establish(range(9))
-        run.audit.idle_keys = set(map(make_key, range(100, 164)))
         cohort = run.submit_all(range(8))
         target = run.downhill + 2 * run.draw_noise()
         cohort += [run.submit(guest, target + 2 * run.draw_noise()) for guest in attackers]
         return run.find_step(cohort)[GAINS.stop :]
 
     honest = find_step([])
-    attacked = find_step(attackers)
+    attacked = find_step([8])
     assert 0 < measure_size(attacked - honest) < 1.25 * outer_step.compute_outer_lr(8) * 1.5 / 8
     assert attacked @ honest > 0.45 * honest @ honest
 

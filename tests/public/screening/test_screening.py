@@ -221,8 +221,8 @@ def test_demotions_that_do_not_fit_into_an_aggregate_follow_in_the_next(monkeypa
     monkeypatch.setattr("spikemesh.public.screening.cohort.MAX_AGGREGATE_ENTRIES", 4)
     run = ToyRun()
     run.close(run.submit_all(range(3)))
-    run.audit.idle_keys = set(map(make_key, range(3)))
-    run.close(run.submit_all(range(3)))
+    for _ in range(3):
+        run.close(run.submit_all(range(3), signal=-1))
     aggregates = [run.close(run.submit_all([3, 4])) for _ in range(3)]
     assert [[entry.num_updates for entry in aggregate.entries] for aggregate in aggregates] == [
         [0, 0, 1, 1],
@@ -270,8 +270,7 @@ def test_a_failed_measurement_changes_nothing(name: str, fail: mock.Mock) -> Non
                     run.close(cohort, num_aggregators=3)
             function.side_effect = None
             closed = run.close(cohort, num_members=num_members, num_aggregators=3)
-            # Each attempt draws other audits.
-            aggregates.append((bytes(closed.delta), [replace(entry, proven_tokens=0) for entry in closed.entries]))
+            aggregates.append((bytes(closed.delta), closed.entries))
         return aggregates
 
     assert compute_aggregates(num_outages=2) == compute_aggregates(num_outages=0)
@@ -316,15 +315,11 @@ def test_memory_grows_with_neither_the_cohort_nor_the_number_of_fragments(monkey
     def measure_peak_bytes(num_chunks: int, num_guests: int) -> int:
         run = ToyRun(size=num_chunks * CHUNK_COORDINATES, num_fragments=num_chunks)
         gradient = -run.downhill
-        aggregator = run.make_aggregator(
-            audit=None, compute_gradient=lambda _: gradient, compare_losses=lambda _: [np.ones(2)] * 3
-        )
+        aggregator = run.make_aggregator(compute_gradient=lambda _: gradient, compare_losses=lambda _: [np.ones(2)] * 3)
         cohort = run.submit_all(range(num_guests), fragment=0)
         tracemalloc.start()
         try:
-            closed = aggregator.close_cohort(
-                cohort, aggregator.draw_audits(cohort), run.theta, num_aggregators=1, progress=0
-            )
+            closed = aggregator.close_cohort(cohort, run.theta, num_aggregators=1, progress=0)
             assert count_used(closed.rejections) == num_guests
             return tracemalloc.get_traced_memory()[1]
         finally:

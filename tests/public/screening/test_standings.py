@@ -1,4 +1,4 @@
-"""Tests for whose updates are used: reputations and trust. All keys pass their audits unless a test says so."""
+"""Tests for whose updates are used: reputations and trust."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ def test_honest_guests_are_used_and_established_at_once(run: ToyRun, num_guests:
         assert all(entry.is_established for entry in closed.entries)
 
 
-@pytest.mark.parametrize("num_honest", [0, 2])
 @pytest.mark.parametrize("signal", [0, -1])
-def test_a_flood_of_useless_keys_does_not_pass_for_a_plateau(run: ToyRun, signal: int, num_honest: int) -> None:
-    run.audit.idle_keys = set(map(make_key, range(10 + num_honest // 2, 40)))
-    num_used = 0
+def test_a_majority_of_useless_keys_does_not_pass_for_a_plateau(run: ToyRun, signal: int) -> None:
     for _ in range(5):
-        closed = run.close(run.submit_all(range(num_honest)) + run.submit_all(range(10, 40), signal=signal))
-        assert count_used(closed.rejections[:num_honest]) == num_honest
-        num_used += count_used(closed.rejections[num_honest:])
-    assert num_used == 0
+        closed = run.close(run.submit_all(range(4)) + run.submit_all(range(10, 16), signal=signal))
+        assert closed.rejections[:4] == (None,) * 4
+    assert closed.rejections[4:] == (Rejection.LOW_REPUTATION,) * 6
+
+
+def test_an_update_without_tokens_is_invalid(run: ToyRun) -> None:
+    assert run.close([run.submit(0), run.submit(1, num_tokens=0)]).rejections == (None, Rejection.INVALID)
 
 
 def test_a_key_with_a_lower_reputation_has_a_lower_size_limit(run: ToyRun) -> None:
@@ -98,10 +98,10 @@ def test_a_better_score_than_the_typical_one_buys_no_weight() -> None:
 
 def test_a_key_that_has_passed_again_is_not_reported_as_demoted(run: ToyRun) -> None:
     run.close(run.submit_all([0]))
-    run.audit.idle_keys = {make_key(0)}
-    run.close(run.submit_all([0]))
-    run.audit.idle_keys.clear()
-    run.close(run.submit_all([0]))
+    for _ in range(3):
+        run.close(run.submit_all([0], signal=-1))
+    assert not run.get(0).is_established
+    run.establish([0])
     assert [entry.key for entry in run.close(run.submit_all([1])).entries] == [make_key(1)]
 
 
@@ -109,14 +109,6 @@ def test_one_bad_update_does_not_cost_a_key_its_next_one(run: ToyRun) -> None:
     run.establish(range(3))
     run.close(run.submit_all([0], signal=-1) + run.submit_all([1, 2]))
     assert run.close(run.submit_all(range(3))).rejections == (None,) * 3
-
-
-def test_an_honest_newcomer_is_used_during_a_flood_of_noise(run: ToyRun) -> None:
-    run.establish(ESTABLISHED)
-    run.audit.idle_keys = set(map(make_key, range(100, 800)))
-    for start in range(100, 800, 100):
-        closed = run.close(run.submit_all(range(start, start + 63), signal=0) + run.submit_all([*ESTABLISHED, 99]))
-    assert [entry.key for entry in closed.entries] == [*map(make_key, [*ESTABLISHED, 99])]
 
 
 def test_a_key_that_turns_hostile_is_rejected_at_once_and_for_all_aggregators(run: ToyRun) -> None:
@@ -161,9 +153,8 @@ def test_another_aggregator_recovers_the_reputations_from_the_aggregates(run: To
 
 def test_an_old_aggregate_does_not_restore_a_lost_status(run: ToyRun) -> None:
     run.establish([0])
-    run.audit.idle_keys = {make_key(0)}
     for _ in range(11):
-        run.close([run.submit(0, seq=1)])
+        run.close([run.submit(0, -run.train(), seq=1)])
     run.aggregator.observe(run.aggregates[-1], is_own=True)
     assert not run.get(0).is_established
 
@@ -173,8 +164,7 @@ def test_a_flood_fills_no_table_and_displaces_no_established_key(monkeypatch: py
     run = ToyRun()
     run.establish(ESTABLISHED)
     snapshot = run.aggregator.guests
-    run.audit.idle_keys = set(map(make_key, range(100, 150)))
-    run.close(run.submit_all(range(100, 150)))
+    run.close(run.submit_all(range(100, 150), signal=-1))
     assert len(run.aggregator.guests) == len(ESTABLISHED) + 16
     assert all(run.get(guest).is_established for guest in ESTABLISHED)
     assert len(snapshot) == len(ESTABLISHED)

@@ -23,7 +23,6 @@ from spikemesh.swarm.codec import WEIGHT_ONE, WeightsWithDelta, open_delta
 from spikemesh.swarm.crdt import AggregateEntry, Update
 from spikemesh.utils.coordinates import TensorSpec, Vector
 from spikemesh.utils.files.scratch import Blob
-from testbed.simulator.guests import ToyAudit
 
 Floats = npt.NDArray[np.float32]
 
@@ -73,7 +72,6 @@ class ToyRun:
         curvature: The weight of a step's squared size in the loss.
         walls: Further directions [A] in which the loss is curved. A step's squared projection on each adds to it.
         aggregates: The updates that all aggregators have published.
-        audit: Decides all aggregators' audits.
         calls: How often the aggregators have called each function of the model.
     """
 
@@ -90,8 +88,6 @@ class ToyRun:
         self.walls: list[Floats] = []
         self.aggregates: list[Update] = []
         self.calls = Counter[str]()
-        self.audit = ToyAudit(step_tokens=1)
-        self._steps = Counter[tuple[int, int]]()  # By guest and fragment.
         self._seqs = Counter[int]()
         self.aggregator = self.make_aggregator()
 
@@ -102,12 +98,9 @@ class ToyRun:
             "compare_losses": self.compare_losses,
             "estimate_change": lambda progress: UNIT * (1 - progress),
             "round_tokens": ROUND_TOKENS,
-            "audit": self.audit,
         }
         model = ScreeningModel(**fields | functions)
-        aggregator = Screening(
-            model, fragments=self.fragments, fixed_point_exponent=EXPONENT, rng=np.random.default_rng(1)
-        )
+        aggregator = Screening(model, fragments=self.fragments, fixed_point_exponent=EXPONENT)
         for aggregate in self.aggregates:
             aggregator.observe(aggregate, is_own=False)
         return aggregator
@@ -141,8 +134,7 @@ class ToyRun:
         self._seqs[guest] += fragment.index == 0
         seq = self._seqs[guest]
         delta = SignDelta.from_values(changes[fragment.span], Selection(stride, seq % stride))
-        self._steps[guest, fragment.index] += fields.get("num_tokens", ROUND_TOKENS)
-        update = make_update(make_key(guest), **{"seq": seq, "step": self._steps[guest, fragment.index]} | fields)
+        update = make_update(make_key(guest), **{"seq": seq} | fields)
         return Submitted(update, delta, update.num_tokens)
 
     def submit_all(
@@ -170,8 +162,7 @@ class ToyRun:
             return ClosedCohort(rejections=())
         for index in range(num_members):
             aggregator.observe(make_update(b"member %d" % index), is_own=False)
-        audits = aggregator.draw_audits(cohort)
-        closed = aggregator.close_cohort(cohort, audits, self.theta, num_aggregators=num_aggregators, progress=progress)
+        closed = aggregator.close_cohort(cohort, self.theta, num_aggregators=num_aggregators, progress=progress)
         if cohort[0].update.fragment == len(self.fragments) - 1:
             aggregator.end_round()
         if closed.entries:

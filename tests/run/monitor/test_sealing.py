@@ -17,7 +17,7 @@ from spikemesh.run.monitor.announcer import Announcer
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.public_statistics import AggregatorStatistics
 from spikemesh.run.monitor.sealing import SealingMonitor
-from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealingStatistics
+from spikemesh.run.monitor.statistics import NodeStatistics, SealingStatistics, UnmetDecision
 from spikemesh.swarm.codec import sign_decision
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, Rollback, decide
 from spikemesh.swarm.crdt.sealing import seal
@@ -164,20 +164,20 @@ def test_node_that_was_named_while_offline_is_told() -> None:
     assert not list(Announcer(Path("/nonexistent")).poll(stats))
 
 
-async def test_reset_without_a_manifest_is_reported_late_and_audited_once(mesh: Mesh) -> None:
+async def test_reset_without_a_manifest_is_reported_late_and_checked_once(mesh: Mesh) -> None:
     node = await mesh.join(0, gossip=NO_GOSSIP)
     (record,) = await mesh.publish(0)
     async with watch(node) as watcher:
         await watcher.wait(10)
         draft = decide(node.ledger.records, Retract((record.id,)))
         node.ledger.add_decisions([sign_decision(draft.decision.body, mesh.genesis, ADMIN_KEY.private_key)])
-        with mock.patch.object(sealing, "audit", wraps=sealing.audit) as audit:
+        with mock.patch.object(sealing, "find_unmet_decisions", wraps=sealing.find_unmet_decisions) as find:
             await watcher.wait(4)
             assert not watcher.list_warnings()
             await watcher.wait(10)
         (warning,) = watcher.list_warnings()
         assert (warning.code, warning.fields["kind"]) == (Code.RESET_PENDING, "retraction")
-        assert audit.call_count == 1
+        assert find.call_count == 1
 
 
 async def test_seal_that_raced_with_a_ban_is_reported_until_the_admin_retracts(mesh: Mesh) -> None:
@@ -250,11 +250,11 @@ async def test_only_a_return_to_before_an_unchecked_sum_ends_its_report(mesh: Me
 
 def test_simultaneous_findings_all_reach_the_log_with_their_hints() -> None:
     commands = {
-        AuditFinding(finding="reset_pending", kind="rollback"): "admin sync",
-        AuditFinding(finding="removal_lost", kind="retraction", update="ab"): "admin retract",
-        AuditFinding(finding="removal_lost", kind="restore", update="ef"): "admin rollback",
-        AuditFinding(finding="sealer_not_removed", key="cd"): "--remove",
-        AuditFinding(finding="sealed_after_ban", key="cd", update="ab"): "admin retract",
+        UnmetDecision(finding="reset_pending", kind="rollback"): "admin sync",
+        UnmetDecision(finding="removal_lost", kind="retraction", update="ab"): "admin retract",
+        UnmetDecision(finding="removal_lost", kind="restore", update="ef"): "admin rollback",
+        UnmetDecision(finding="sealer_not_removed", key="cd"): "--remove",
+        UnmetDecision(finding="sealed_after_ban", key="cd", update="ab"): "admin retract",
     }
     stats = make_statistics(sealing=SealingStatistics(findings=tuple(commands), reset_pending_s=1e6))
     logged: list[Notice] = []

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from spikemesh.run.admin.credits import list_credited
 from spikemesh.run.admin.history import list_members
 from spikemesh.run.admin.outcome import compare
-from spikemesh.run.monitor.audit import audit
+from spikemesh.run.monitor.unmet_decisions import find_unmet_decisions
 from spikemesh.swarm.crdt import WEIGHT_ONE, AggregateEntry, Record, RecordSet, derive_aggregate_key, tallies
 from spikemesh.swarm.crdt.branches import MAX_AVERAGED_ROUNDS
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, Retract, Rollback, decide, decide_restore
@@ -170,15 +170,17 @@ def test_retraction_removes_whole_aggregates_and_says_whose_work_goes(
 
     after = apply(before, action, Seal(ADA))
     assert Counter(before.counts) - Counter(after.counts) == lost
-    assert not list(audit(after))
+    assert not list(find_unmet_decisions(after))
     assert apply_draft(after, decide_restore(after, before)).counts == before.counts
 
 
 def test_aggregate_that_the_admin_had_not_seen_when_she_banned_a_guest_counts_and_is_reported() -> None:
     records = apply(START, BanKey(GUS), AGGREGATES[0], Seal())
     assert records.counts[HAL] == 1
-    assert [(found.key, found.update) for found in audit(records)] == [(GUS.hex(), AGGREGATES[0].id.hex())]
-    assert not list(audit(apply(records, Retract((AGGREGATES[0].id,)))))
+    assert [(found.key, found.update) for found in find_unmet_decisions(records)] == [
+        (GUS.hex(), AGGREGATES[0].id.hex())
+    ]
+    assert not list(find_unmet_decisions(apply(records, Retract((AGGREGATES[0].id,)))))
 
 
 # --- Branches

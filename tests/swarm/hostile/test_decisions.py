@@ -9,8 +9,8 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
-from spikemesh.run.monitor.audit import audit
-from spikemesh.run.monitor.statistics import AuditFinding
+from spikemesh.run.monitor.statistics import UnmetDecision
+from spikemesh.run.monitor.unmet_decisions import find_unmet_decisions
 from spikemesh.swarm.codec import Refusal, decode_message, encode_message
 from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.decisions import DOMAIN, MAX_ROSTER_BYTES, count_roster_bytes
@@ -150,10 +150,10 @@ async def test_ban_survives_a_backup_that_trains_a_longer_history(mesh: Mesh, re
         assert all(records.is_visible(record.id) for record in honest)
         assert records.is_visible(early.id) != retract
         # A ban never invalidates a seal. But a retraction is a reset, which outranks any longer history.
-        assert list(audit(records)) == (
+        assert list(find_unmet_decisions(records)) == (
             []
             if retract
-            else [AuditFinding(finding="sealed_after_ban", key=peer_id(ATTACKER).hex(), update=late.id.hex())]
+            else [UnmetDecision(finding="sealed_after_ban", key=peer_id(ATTACKER).hex(), update=late.id.hex())]
         )
         assert not await node.publish(*make_update(ATTACKER, 3))
         assert not await node.publish(*make_update(ATTACKER + 1, 1))

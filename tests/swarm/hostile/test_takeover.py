@@ -200,7 +200,7 @@ async def test_a5_many_keys_dilute_no_more_than_a_few_workers(attack: Attack, ro
     rounds = start_rounds(await run.start(NEWCOMER), tmp_path)
     await attack.send([attack.attacker.sign(key, 2) for key in range(200)])
     await attack.assert_unharmed()
-    assert run.count_aggregated() == len(run.model.audit.num_audits) >= (100 if role == "guest" else 0)
+    assert run.count_aggregated() >= (100 if role == "guest" else 0)
     assert rounds.participation.end_round() == (4 + MIN_COUNTED_NEW_GUESTS * (role == "guest"), 0.0)
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.health import find_notices
 from spikemesh.run.monitor.metrics import list_metrics
-from spikemesh.run.monitor.statistics import AuditFinding
+from spikemesh.run.monitor.statistics import UnmetDecision
 from testbed.simulator.fixtures import peer_id
 from testbed.volunteers.join import create_fake_run
 from tests.run.moderated import LOOPBACK, set_options
@@ -67,7 +67,7 @@ def test_private_run_has_no_aggregators(tmp_path: Path, run: Run, options: tuple
 
 @pytest.mark.parametrize("role", ["aggregator", "guest"])
 def test_problems_and_metrics_of_a_public_run_say_aggregator(role: str) -> None:
-    finding = AuditFinding(finding="sealer_not_removed", key=KEY)
+    finding = UnmetDecision(finding="sealer_not_removed", key=KEY)
     sealing = replace(make_troubled_sealing("ada"), findings=(finding,), due_s=60.0)
     stats = replace(make_statistics(), role=role, is_public=True, sealing=sealing, num_waiting=1, stored_bytes=10**10)
     lines = [str(notice) for notice in find_notices(stats)]

@@ -42,7 +42,7 @@ def recruited(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Path:
             options: dict[str, Any] = {"public": True, "name": HOSTILE_TEXT, "buckets": [root / "bucket"]}
             run = create_tiny_run(root / "founder", url, rounds=1000, **options)
             run.invite("canary")
-            guest = invite_guest(run, root / "guest")  # The model is too small for audits.
+            guest = invite_guest(run, root / "guest")
             follow_guide(run.path, root / "host")
             founder = NodeProcess(RunFolder(run.path), ["--no-train"])
             with LocalSwarm([founder]):

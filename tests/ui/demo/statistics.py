@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from spikemesh.run.monitor.statistics import (
-    AuditFinding,
     NodeStatistics,
     SealerContact,
     SealingStatistics,
+    UnmetDecision,
     WorkerStatistics,
 )
 from spikemesh.utils.units import BITS_PER_BYTE
@@ -62,6 +62,6 @@ def make_troubled_sealing(name: str) -> SealingStatistics:
         silent_s=600.0,
         num_unanswered=9,
         budget_left_s=7200.0,
-        findings=(AuditFinding(finding="sealed_after_ban", key="ef" * 32, update="12" * 32),),
+        findings=(UnmetDecision(finding="sealed_after_ban", key="ef" * 32, update="12" * 32),),
         wrong_sum_signer=sealer,
     )

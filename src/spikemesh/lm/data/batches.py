@@ -46,11 +46,6 @@ class TokenizedText:
     def _probe(self) -> Tokens:
         return np.concatenate(self.encode_spaced_pieces(num_pieces=NUM_PROBES, piece_bytes=PROBE_BYTES))
 
-    @property
-    def target_share(self) -> float:
-        """The share of the tokens that are not masked, in the same sample as `bytes_per_token`."""
-        return float(np.mean(self._probe >= 0))
-
     @cached_property
     def bytes_per_token(self) -> float:
         """The mean size of a token in a fixed sample of the text. Raise `DataError` if the text is empty."""

@@ -37,10 +37,6 @@ class DatasetEstimate(msgspec.Struct, frozen=True, kw_only=True):
         epoch_download_bytes: What a worker downloads to read all of that text once. It is 0 for local files.
         start_bytes: What a worker downloads ahead of its training: its open pieces, and the next one.
         cache_bytes: The most that a worker's cache holds.
-        piece_download_bytes: What reading one piece downloads on average.
-        piece_cache_bytes: What the largest piece takes in the cache.
-        full_cache_bytes: What all pieces would take there.
-        read_share: The share of a piece that a worker trains on before it deletes it.
     """
 
     file_bytes: int
@@ -49,14 +45,10 @@ class DatasetEstimate(msgspec.Struct, frozen=True, kw_only=True):
     epoch_download_bytes: int
     start_bytes: int
     cache_bytes: int
-    piece_download_bytes: int
-    piece_cache_bytes: int
-    full_cache_bytes: int
-    read_share: float = 1.0
 
     @property
     def download_per_text_byte(self) -> float:
-        return self.epoch_download_bytes / (self.read_share * self.train_bytes)
+        return self.epoch_download_bytes / self.train_bytes
 
     def estimate_download_bytes(self, read_bytes: float, *, with_start: bool = False) -> float:
         """Estimate what one worker downloads while it trains on `read_bytes` of text."""
@@ -120,9 +112,6 @@ def estimate_dataset(listing: Listing, num_text_bytes: float) -> DatasetEstimate
         epoch_download_bytes=round(download_bytes),
         start_bytes=round(download_bytes * min(1, num_start_pieces / num_pieces)),
         cache_bytes=round(min(cache_bytes, full_cache_bytes, MAX_CACHE_BYTES)),
-        piece_download_bytes=round(download_bytes / max(1, num_pieces)),
-        piece_cache_bytes=round(piece_cache_bytes),
-        full_cache_bytes=round(full_cache_bytes),
     )
 
 

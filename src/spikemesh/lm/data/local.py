@@ -7,7 +7,6 @@ import os
 import stat
 import sysconfig
 from collections.abc import Iterable, Iterator
-from functools import cache
 from pathlib import Path
 
 from spikemesh.lm.data import layout
@@ -56,12 +55,6 @@ def list_standard_library() -> Listing:
             split = validation if percentile < HELD_OUT_PERCENT else train
             split.append(DataFile(name, num_bytes))
     return Listing(origin=Folder(str(root)), column=DEFAULT_COLUMN, train=tuple(train), validation=tuple(validation))
-
-
-@cache
-def hash_standard_library() -> bytes:
-    """Return a hash of the names and the sizes of those files, which tells two builds of Python apart."""
-    return hashlib.sha256(ascii(list_standard_library().train).encode()).digest()[:8]
 
 
 def _iter_files(root: Path, skipped: dict[str, str]) -> Iterator[tuple[str, Path]]:

@@ -30,7 +30,6 @@ MAX_CACHE_BYTES = 2 * 10**9
 MAX_KEPT_BYTES = 256 << 20
 """A dataset up to this size is likely to be read again, so up to this much of it stays in the cache."""
 
-MAX_MEMORY_BYTES = 64 << 20
 
 TRAILER = struct.Struct("<q?")
 
@@ -108,43 +107,6 @@ class PieceCache:
         yield np.array(ends, "<i8").tobytes()
         is_complete = reader.num_unreadable_bytes == num_unreadable_bytes
         yield TRAILER.pack(len(ends) - 1, is_complete)
-
-
-class PiecesInMemory:
-    """Loads the same pieces as a `PieceCache`, for a node that reads each only briefly and must spare its disk.
-
-    It keeps the most recent ones, up to `MAX_MEMORY_BYTES`. Only one thread may use it at a time.
-    """
-
-    id = ""
-
-    def __init__(self, reader: PieceReader) -> None:
-        self._reader = reader
-        self._kept: dict[int, ConcatenatedText] = {}  # The most recently used comes last.
-
-    def __len__(self) -> int:
-        return len(self._reader.table)
-
-    def load(self, index: int) -> ConcatenatedText:
-        """Return the training text of a piece. Raise `DataUnavailable` if the retrier gives up on an outage."""
-        if index in self._kept:
-            self._kept[index] = self._kept.pop(index)
-            return self._kept[index]
-        reader = self._reader
-        num_unreadable_bytes = reader.num_unreadable_bytes
-        documents = reader.iter_documents(index)
-        text = ConcatenatedText([part for document in documents for part in reader.get_training_text(document)])
-        if reader.num_unreadable_bytes == num_unreadable_bytes:  # Otherwise a missing file may return.
-            self._kept[index] = text
-        while sum(map(len, self._kept.values())) > MAX_MEMORY_BYTES:
-            del self._kept[next(iter(self._kept))]
-        return text
-
-    def release(self, needed: Collection[int]) -> None:
-        pass
-
-    def explain_emptiness(self) -> DataError:
-        return self._reader.explain_emptiness()
 
 
 def _open_piece(path: Path) -> tuple[ConcatenatedText, bool]:

@@ -283,18 +283,6 @@ class TokenBatch(NamedTuple):
     """A mask [B] of the rows that start a span. The others continue the batch of `INTERLEAVE_STEPS` steps earlier."""
 
 
-class Batches(Protocol):
-    """What a trainer needs of its stream of batches. `BatchStream` describes these members."""
-
-    position: Position
-
-    def wait_until_ready(self, timeout_s: float | None = None) -> bool: ...
-
-    def wait_until_idle(self, timeout_s: float) -> bool: ...
-
-    def read_batch(self) -> TokenBatch: ...
-
-
 class BatchStream:
     """An endless stream of batches, for truncated backpropagation through time. Only one thread may use it at a time.
 

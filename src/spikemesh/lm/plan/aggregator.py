@@ -1,20 +1,17 @@
 """Estimate the costs of each aggregator of a public run, and how many guests they carry together.
 
 In each round, an aggregator computes one gradient on its device. For each fragment, it downloads one update from each
-of its guests, audits a few, adds them up, tests the loss and publishes an aggregate. It is assumed
+of its guests, adds them up, tests the loss and publishes an aggregate. It is assumed
 to have the same device as a guest, and not to train.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 
 import msgspec
 
-from spikemesh.lm.plan.audits import AuditCosts
 from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.train.memory import (
@@ -23,7 +20,7 @@ from spikemesh.lm.train.memory import (
     make_smallest_plan,
 )
 from spikemesh.public.aggregator.disk import estimate_scratch_bytes
-from spikemesh.public.aggregator.traffic import ROUNDS_PER_AUDIT, SERVED_COPIES, AggregatorTraffic
+from spikemesh.public.aggregator.traffic import SERVED_COPIES, AggregatorTraffic
 from spikemesh.public.fragments import split_model
 from spikemesh.public.limits import CLOSING_SHARE
 from spikemesh.public.screening.short_vector import BYTES_PER_VALUE
@@ -65,9 +62,6 @@ NUM_TEST_PASSES = 3
 FORWARD_SHARE = 1 / 3
 """The time of a forward pass, relative to that of a training step."""
 
-MAX_STRETCHES = 200
-"""The search for the length of an aggregator's rounds takes this many steps."""
-
 RELAYED_SHARE = 0.1
 """The share of the pairs of nodes that are assumed to need a relay."""
 
@@ -89,10 +83,7 @@ class AggregatorPlan(msgspec.Struct, frozen=True, kw_only=True):
         cohort_updates: The number of guests' updates in an aggregate.
         aggregate_bytes: The size of its aggregates of one round.
         loads: The used share of each limit of its link. If one exceeds 1, the guests spend time waiting.
-        time_share: The share of its time that it spends on auditing, screening and combining updates.
-        num_audits: The mean number of its audits in a round.
-        audits_s: The time that those take, with their downloads.
-        audits_bytes_per_s: The part of its download that they take.
+        time_share: The share of its time that it spends on screening and combining updates.
         relay_bytes_per_s: What a relay receives, and sends again, for the whole run.
         device_bytes: Its memory on a GPU, for one sequence at a time in half precision.
         host_bytes: Its main memory, without the GPU's libraries.
@@ -110,9 +101,6 @@ class AggregatorPlan(msgspec.Struct, frozen=True, kw_only=True):
     aggregate_bytes: int
     loads: dict[str, float]
     time_share: float
-    num_audits: float
-    audits_s: float
-    audits_bytes_per_s: float
     download_bytes_per_s: float
     upload_bytes_per_s: float
     relay_bytes_per_s: float
@@ -135,13 +123,11 @@ def plan_aggregator(
     num_guests: int,
     tokens_per_s: float,
     link: Link,
-    audit: AuditCosts | None,
 ) -> AggregatorPlan:
     """Estimate the costs of one of `num_aggregators`, whose device trains at `tokens_per_s`.
 
     Args:
         set_round_s: The length of the run's rounds, which a slow aggregator stretches.
-        audit: None if the run is not audited.
 
     Raises:
         NoSlots: If the link's monthly limit is too low for a single guest.
@@ -152,7 +138,6 @@ def plan_aggregator(
         num_coordinates=num_parameters,
         num_aggregators=num_aggregators,
         round_s=set_round_s,
-        audit_bytes=audit.download_bytes if audit else 0.0,
     )
     member_bytes = footprint.update_bytes * set_round_s * tokens_per_s / preset.train.round_tokens
     num_slots_with_member = num_aggregators * replace(traffic, member_bytes=member_bytes).count_slots(link)
@@ -168,10 +153,7 @@ def plan_aggregator(
     screening_s = estimate_host_s(num_parameters, cohort_updates, num_aggregators) + estimate_device_s(
         preset, tokens_per_s
     )
-    reading_s = estimate_reading_s(audit, num_parameters, cohort_updates, link)
-    estimate_auditing = partial(estimate_auditing_s, audit, cohort_updates, tokens_per_s)
-    round_s = max(set_round_s, find_min_round_s(screening_s, estimate_auditing, reading_s))
-    audits_s = reading_s + estimate_auditing(round_s)
+    round_s = max(set_round_s, screening_s / CLOSING_SHARE)
     traffic = replace(traffic, round_s=round_s)
     loads = traffic.compute_loads(link, cohort_updates)
     interval_s = round_s * max(1.0, *loads.values())
@@ -181,8 +163,7 @@ def plan_aggregator(
     upload_bytes = (1 + PROTOCOL_OVERHEAD) * estimate_served_copies(num_receivers) * aggregate_bytes
     download_bytes = traffic.estimate_bytes(cohort_updates).download_bytes
     guest_bytes = estimate_guest_traffic(num_parameters, num_aggregators).download_bytes
-    audits_bytes = traffic.estimate_audits_bytes(cohort_updates)  # These come from the dataset's host.
-    run_bytes = num_taken_slots * guest_bytes + num_aggregators * (download_bytes - audits_bytes)
+    run_bytes = num_taken_slots * guest_bytes + num_aggregators * download_bytes
 
     return AggregatorPlan(
         num_aggregators=num_aggregators,
@@ -194,10 +175,7 @@ def plan_aggregator(
         cohort_updates=cohort_updates,
         aggregate_bytes=aggregate_bytes,
         loads=loads,
-        time_share=(screening_s + audits_s) / interval_s,
-        num_audits=cohort_updates / ROUNDS_PER_AUDIT if audit else 0.0,
-        audits_s=audits_s,
-        audits_bytes_per_s=audits_bytes / interval_s,
+        time_share=screening_s / interval_s,
         download_bytes_per_s=download_bytes / interval_s,
         upload_bytes_per_s=upload_bytes / interval_s,
         relay_bytes_per_s=RELAYED_SHARE * run_bytes / interval_s,
@@ -267,31 +245,6 @@ def estimate_host_s(num_parameters: int, cohort_updates: int, num_aggregators: i
     """Estimate an aggregator's CPU time in a round, in which it closes its cohorts and merges everyone's aggregates."""
     closing_s = CLOSE_S_PER_PARAMETER + CLOSE_S_PER_VALUE * cohort_updates
     return num_parameters * (closing_s + num_aggregators * AGGREGATE_S_PER_PARAMETER)
-
-
-def estimate_reading_s(audit: AuditCosts | None, num_parameters: int, num_guests: int, link: Link) -> float:
-    """Estimate for how long an aggregator waits for the text of one round's audits."""
-    if audit is None:
-        return 0.0
-    text_bytes = num_guests / ROUNDS_PER_AUDIT * audit.download_bytes
-    # The updates that are under way may take as much of the link meanwhile.
-    competing_bytes = min(text_bytes, num_guests * Selection().count_bytes(num_parameters))
-    return (1 + PROTOCOL_OVERHEAD) * (text_bytes + competing_bytes) * 8 / (link.download_mbit * 1e6)
-
-
-def estimate_auditing_s(audit: AuditCosts | None, num_guests: int, tokens_per_s: float, round_s: float) -> float:
-    """Estimate for how long an aggregator computes for one round's audits."""
-    if audit is None:
-        return 0.0
-    return num_guests / ROUNDS_PER_AUDIT * audit.estimate_computing_s(round_s, tokens_per_s)
-
-
-def find_min_round_s(screening_s: float, estimate_auditing: Callable[[float], float], reading_s: float) -> float:
-    """Return the shortest round that leaves an aggregator its time. In a longer one, the audits' windows are longer."""
-    round_s = 0.0
-    for _ in range(MAX_STRETCHES):
-        round_s = max(screening_s + estimate_auditing(round_s), reading_s) / CLOSING_SHARE
-    return round_s
 
 
 def estimate_device_s(preset: Preset, tokens_per_s: float) -> float:

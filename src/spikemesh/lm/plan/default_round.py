@@ -7,25 +7,21 @@ default round is the longer of that and of what its guests can afford (`swarm/cr
 from __future__ import annotations
 
 import math
-from functools import partial
 
 from spikemesh.lm.plan.aggregator import (
     count_fragments,
-    estimate_auditing_s,
     estimate_device_s,
     estimate_host_s,
-    estimate_reading_s,
-    find_min_round_s,
 )
-from spikemesh.lm.plan.audits import AuditCosts, estimate_audit_bytes
 from spikemesh.lm.plan.rules_of_thumb import guess_flop_per_s, guess_tokens_per_s
 from spikemesh.lm.plan.speedups import MIN_ROUNDS
 from spikemesh.lm.presets import Preset
 from spikemesh.public.aggregator.traffic import AggregatorTraffic
+from spikemesh.public.limits import CLOSING_SHARE
 from spikemesh.run.config.link import Link
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.swarm.codec.records import ROUND_S_RANGE
-from spikemesh.swarm.crdt import UNCHANGED, Genesis
+from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.aggregates import MIN_FRAGMENT_S, MIN_ROUND_S
 from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES
 
@@ -40,14 +36,11 @@ def choose_founder_link(config: NodeConfig) -> Link:
 
 def count_founder_slots(genesis: Genesis, round_s: float, link: Link) -> int:
     """Return the slots of a run's first node, while it is the only aggregator."""
-    audit_bytes = estimate_audit_bytes(genesis, UNCHANGED)
-    traffic = AggregatorTraffic(
-        num_coordinates=genesis.num_coordinates, num_aggregators=1, round_s=round_s, audit_bytes=audit_bytes
-    )
+    traffic = AggregatorTraffic(num_coordinates=genesis.num_coordinates, num_aggregators=1, round_s=round_s)
     return traffic.count_slots(link)
 
 
-def list_min_rounds_s(preset: Preset, link: Link, num_guests: int, audit: AuditCosts | None) -> dict[str, float]:
+def list_min_rounds_s(preset: Preset, link: Link, num_guests: int) -> dict[str, float]:
     """Return the shortest round that each limit of a run's first aggregator allows, by a name for the user.
 
     Speeds follow the rule of thumb, because `init` has no measurement. A slower aggregator stretches its own rounds.
@@ -57,16 +50,13 @@ def list_min_rounds_s(preset: Preset, link: Link, num_guests: int, audit: AuditC
     tokens_per_s = guess_tokens_per_s(num_parameters, guess_flop_per_s(num_parameters))
 
     # A load is inversely proportional to the round, so the load at one second is the round that fills the limit.
-    audit_bytes = audit.download_bytes if audit else 0.0
-    traffic = AggregatorTraffic(num_coordinates=num_parameters, num_aggregators=1, round_s=1.0, audit_bytes=audit_bytes)
+    traffic = AggregatorTraffic(num_coordinates=num_parameters, num_aggregators=1, round_s=1.0)
     min_rounds_s = {f"aggregator's {name}": load for name, load in traffic.compute_loads(link, num_guests).items()}
 
     screening_s = estimate_host_s(num_parameters, num_guests, num_aggregators=1) + estimate_device_s(
         preset, tokens_per_s
     )
-    estimate_auditing = partial(estimate_auditing_s, audit, num_guests, tokens_per_s)
-    reading_s = estimate_reading_s(audit, num_parameters, num_guests, link)
-    min_rounds_s["aggregator's computing"] = find_min_round_s(screening_s, estimate_auditing, reading_s)
+    min_rounds_s["aggregator's computing"] = screening_s / CLOSING_SHARE
 
     # A trial that is over within hours uses up nobody's monthly traffic, and would have too few rounds with the floor.
     duration_s = preset.train.budget_tokens / (num_guests * tokens_per_s)
@@ -75,7 +65,7 @@ def list_min_rounds_s(preset: Preset, link: Link, num_guests: int, audit: AuditC
     return min_rounds_s
 
 
-def choose_min_round_s(preset: Preset, link: Link, num_guests: int, audit: AuditCosts | None) -> float:
+def choose_min_round_s(preset: Preset, link: Link, num_guests: int) -> float:
     """Return `Genesis.min_round_s` for an organizer who has this connection and expects this many guests."""
-    longest_s = max(list_min_rounds_s(preset, link, num_guests, audit).values())
+    longest_s = max(list_min_rounds_s(preset, link, num_guests).values())
     return float(min(math.ceil(longest_s), ROUND_S_RANGE[1]))

@@ -46,7 +46,6 @@ def estimate_delay(
     """Estimate the delay among guests that upload at `guest_mbit`, and whose aggregators have the connection `link`."""
     fragment_size = preset.family.num_parameters // aggregator.num_fragments
     closing_s = estimate_host_s(fragment_size, aggregator.cohort_updates, aggregator.num_aggregators)
-    closing_s += aggregator.audits_s / aggregator.num_fragments
     computing_s = GUEST_S_PER_PARAMETER * fragment_size + closing_s + estimate_loss_test_s(preset, tokens_per_s)
 
     update_bytes = Selection().count_bytes(fragment_size)

@@ -26,11 +26,8 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from spikemesh.diloco.round_length import MAX_LAG
-from spikemesh.lm.assigned.costs import estimate_assigned_text
-from spikemesh.lm.assigned.depths import limit_tokens_by_model
 from spikemesh.lm.data.estimate import DatasetEstimate
 from spikemesh.lm.plan.aggregator import AggregatorPlan, count_fragments, estimate_served_copies, plan_aggregator
-from spikemesh.lm.plan.audits import AuditCosts, estimate_audit
 from spikemesh.lm.plan.default_round import choose_min_round_s
 from spikemesh.lm.plan.delay import GUEST_S_PER_PARAMETER, Delay, estimate_delay
 from spikemesh.lm.plan.rules_of_thumb import (
@@ -93,7 +90,6 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
         keep_gb: Each node's disk budget for updates.
         restore_gb: Each node's disk budget for restore points.
         is_public: Whether the workers are guests, whose updates the aggregators combine.
-        can_audit_dataset: Whether the dataset allows audits. A public run has them if its model does too.
         num_aggregators: The number of aggregators of a public run.
         link: The connection of each aggregator, with its monthly limit.
     """
@@ -105,7 +101,6 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     keep_gb: float = NodeConfig().keep_gb
     restore_gb: float = 0.0
     is_public: bool = False
-    can_audit_dataset: bool = True
     num_aggregators: int = 1
     link: Link = HOME_LINK
 
@@ -198,8 +193,6 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     timing: Timing
     aggregator: AggregatorPlan | None
     """The costs of each aggregator of a public run."""
-    audit: AuditCosts | None
-    """The costs of one of their audits. None if the run is not audited."""
     num_waiting: int
     """The number of guests beyond the aggregators' slots."""
     paced_round_s: float | None
@@ -253,12 +246,9 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     each_round = _Round(config.round_tokens, footprint, num_workers, num_workers - 1, forwarded_bytes)
     update_bytes = footprint.update_bytes
     aggregator = None
-    audit = None
     num_waiting = 0
     if scenario.is_public:
-        if scenario.can_audit_dataset:
-            audit = estimate_audit(preset, scenario.dataset, count_fragments(preset))
-        aggregator = _plan_aggregator(preset, scenario, speed.value, audit)
+        aggregator = _plan_aggregator(preset, scenario, speed.value)
         num_waiting = max(0, num_workers - aggregator.num_slots)
         num_workers -= num_waiting
         scenario = msgspec.structs.replace(scenario, num_workers=num_workers)
@@ -271,8 +261,6 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     num_published = num_updates * each_round.num_published / num_workers
 
     dataset = scenario.dataset
-    if dataset is not None and audit is not None:
-        dataset = estimate_assigned_text(dataset)
     traffic_bytes = round(each_round.num_received * published.update_bytes * (1 + PROTOCOL_OVERHEAD))
     data_traffic_bytes = 0
     if dataset is not None:
@@ -350,7 +338,6 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
         repeated_fraction=None if dataset is None else dataset.estimate_repeated_fraction(text_bytes, num_workers),
         timing=timing,
         aggregator=aggregator,
-        audit=audit,
         num_waiting=num_waiting,
         paced_round_s=paced_round_s,
         delay=delay,
@@ -359,11 +346,9 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     )
 
 
-def _plan_aggregator(
-    preset: Preset, scenario: Scenario, tokens_per_s: float, audit: AuditCosts | None
-) -> AggregatorPlan:
+def _plan_aggregator(preset: Preset, scenario: Scenario, tokens_per_s: float) -> AggregatorPlan:
     """Plan with the rounds that the run has after `init`, once the admin has named the further aggregators."""
-    min_round_s = choose_min_round_s(preset, scenario.link, scenario.num_workers, audit)
+    min_round_s = choose_min_round_s(preset, scenario.link, scenario.num_workers)
     default_round_s = compute_default_round_s(preset.family.num_parameters, scenario.num_aggregators, min_round_s)
     return plan_aggregator(
         preset,
@@ -372,7 +357,6 @@ def _plan_aggregator(
         num_guests=scenario.num_workers,
         tokens_per_s=tokens_per_s,
         link=scenario.link,
-        audit=audit,
     )
 
 
@@ -385,9 +369,7 @@ def _plan_guest_round(preset: Preset, aggregator: AggregatorPlan, *, num_guests:
     steps_s = aggregator.round_s - GUEST_S_PER_PARAMETER * aggregate.num_parameters
     possible_tokens = math.ceil(steps_s * tokens_per_s)
     max_tokens = compute_max_update_tokens(
-        budget_tokens=preset.train.budget_tokens,
-        round_tokens=preset.train.round_tokens,
-        max_audited_tokens=limit_tokens_by_model(preset.family, preset.train),
+        budget_tokens=preset.train.budget_tokens, round_tokens=preset.train.round_tokens
     )
     num_tokens = min(possible_tokens, max_tokens)
     # Guests need not relay the copies that an aggregator uploads itself. In a small run, those are most of them.

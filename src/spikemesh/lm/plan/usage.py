@@ -6,7 +6,6 @@ import contextlib
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from spikemesh.lm.assigned.costs import estimate_assigned_text
 from spikemesh.lm.data.estimate import DatasetEstimate, bound_text_bytes, estimate_dataset
 from spikemesh.lm.data.listing import Listing
 from spikemesh.lm.data.local import list_standard_library
@@ -84,8 +83,6 @@ def estimate_run_usage(
     A worker of a public run is taken to be a guest, which has no mirror if it sends several fragments.
     """
     dataset = own_dataset or _estimate_run_dataset(genesis, settings)
-    if own_dataset is None and genesis.is_audited:
-        dataset = estimate_assigned_text(dataset)
     train_config = TrainConfig.from_run(genesis.train)
     return estimate_usage(
         read_family(genesis),

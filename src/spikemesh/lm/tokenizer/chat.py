@@ -1,7 +1,7 @@
 """Render conversations with a model's chat template, and mark their prompts. Only the sandbox may run a template.
 
 A *prompt* is any part of a conversation that the assistant has not written. The marks are characters in the text, so
-they pass through the cache, the assigned text and the validation set like any other. The tokenizer removes them, and
+they pass through the cache and the validation set like any other. The tokenizer removes them, and
 masks the tokens between them.
 """
 

@@ -179,7 +179,7 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
 
 
 class TensorRole(StrEnum):
-    """What a parameter is for. Optimizer groups and audits depend on it."""
+    """What a parameter is for. Optimizer groups depend on it."""
 
     EMBEDDING = "embedding"
     """A table whose rows are looked up, by token or by position. It may also serve as the head."""

@@ -6,9 +6,9 @@ Shape letters: A is the number of trainable parameters, S the number of sequence
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -16,7 +16,6 @@ import torch
 
 from spikemesh.diloco.outer.layout import ParameterVector
 from spikemesh.errors import SpikemeshError
-from spikemesh.lm.assigned.text import Window
 from spikemesh.lm.family import Family, build_module
 from spikemesh.lm.tokenizer import Tokens
 from spikemesh.lm.train.config import DevicePlan
@@ -28,7 +27,6 @@ from spikemesh.utils.coordinates.arrays import NUMPY, Arrays
 from spikemesh.utils.progress import Progress
 from spikemesh.utils.system.memory import release_freed_memory
 
-Floats = npt.NDArray[np.float32]
 Losses = npt.NDArray[np.float64]
 Result = TypeVar("Result")
 
@@ -108,27 +106,6 @@ class Screener:
     def calculate(self, function: Callable[[Arrays], Result]) -> Result:
         return function(NUMPY)
 
-    def score_windows(
-        self, theta: Vector, direction: Mapping[int, Floats], pairs: Sequence[tuple[Window, Window]]
-    ) -> Iterator[tuple[float, float]]:
-        """Yield for each of the `pairs` how well `direction` descends on either window at `theta` [A].
-
-        Each tensor's gradient is scaled to the norm 1, so that a steep tensor has no more say than another.
-
-        Args:
-            direction: Flat vectors, each within one tensor, by their first coordinate.
-        """
-        model = self._load(theta)
-        _turn_off_dropout(model)
-        spans = ParameterVector(model.module).spans
-        parts = []
-        for start, values in direction.items():
-            name = next(name for name, span in spans.items() if span.start <= start < span.stop)
-            on_device = model.upload(torch.from_numpy(values))
-            parts.append(_Part(model.module.get_parameter(name), start - spans[name].start, on_device))
-        for read, unread in pairs:
-            yield _score_window(model, parts, read), _score_window(model, parts, unread)
-
     def _load(self, theta: Vector) -> DeviceModel:
         with explain_out_of_memory():
             weights = ParameterVector(self._model.module)
@@ -136,31 +113,6 @@ class Screener:
                 weights[span] = theta[span]
         self._changes.remember(theta)
         return self._model
-
-
-class _Part(NamedTuple):
-    """A direction for the elements of `parameter` from the flat index `start` on."""
-
-    parameter: torch.Tensor
-    start: int
-    direction: torch.Tensor
-
-
-def _score_window(model: DeviceModel, parts: Sequence[_Part], window: Window) -> float:
-    # Without gradients for the other parameters, the backward pass takes about half as long.
-    model.module.requires_grad_(False)
-    for part in parts:
-        part.parameter.requires_grad_(True)
-    try:
-        model.backward(Batch(torch.from_numpy(window.tokens), num_targets=window.num_targets))
-        slopes = []
-        for parameter, start, direction in parts:
-            gradient = _get_gradient(parameter).flatten()[start : start + len(direction)]
-            slopes.append(direction @ torch.nn.functional.normalize(gradient, dim=0, eps=1e-30))
-        return -float(torch.stack(slopes).sum())
-    finally:
-        model.module.zero_grad()
-        model.module.requires_grad_(True)
 
 
 def _turn_off_dropout(model: DeviceModel) -> None:

@@ -25,7 +25,7 @@ from torch import Tensor, nn
 
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.errors import InsufficientMemory
-from spikemesh.lm.data.stream import INTERLEAVE_STEPS, Batches
+from spikemesh.lm.data.stream import INTERLEAVE_STEPS, BatchStream
 from spikemesh.lm.family import Family
 from spikemesh.lm.tokenizer import Tokens
 from spikemesh.lm.train.compiling import compiled_blocks, is_compiler_error
@@ -52,13 +52,11 @@ class Batch(NamedTuple):
             weight in every batch.
         resets: The rows [B] that start a new text, or None if no state is carried between steps.
         state: The state to continue from, or None for the initial state.
-        num_targets: If given, the loss counts only this many tokens at the end of each sequence.
     """
 
     tokens: Tensor
     resets: Tensor | None = None
     state: RecurrentState | None = None
-    num_targets: int | None = None
 
     def select_rows(self, rows: slice) -> Batch:
         resets = None if self.resets is None else self.resets[rows]
@@ -112,7 +110,7 @@ class TrainingStep:
         loss = None if np.all(targets < 0) else loss_per_byte  # A batch may hold nothing but prompts.
         return StepReport(loss=loss, num_tokens=targets.size, num_bytes=num_bytes, metrics=metrics)
 
-    def run_next(self, batches: Batches, lr: float) -> StepReport:
+    def run_next(self, batches: BatchStream, lr: float) -> StepReport:
         """Take one step on the next of the `batches`."""
         tokens, resets = batches.read_batch()
         carries_state = self.config.tbptt_sequences > 1
@@ -215,7 +213,7 @@ class DeviceModel:
         resets = None if batch.resets is None else self.upload(batch.resets)
         batch = batch._replace(tokens=self.upload(batch.tokens), resets=resets)
         scale_tensor = batch.tokens.new_full((), scale, dtype=torch.float32)  # A graph would freeze a number.
-        eager = partial(self._run_pass, batch_size=batch_size, num_targets=batch.num_targets)
+        eager = partial(self._run_pass, batch_size=batch_size)
         fastest = self._choose_pass(eager, batch, scale_tensor)
 
         loss = scale_tensor.new_zeros(())
@@ -241,7 +239,6 @@ class DeviceModel:
         resets: Tensor | None,
         *carried: Tensor,
         batch_size: int,
-        num_targets: int | None,
         is_compiled: bool = False,
     ) -> BatchResult:
         """Add the gradient of one micro-batch. The results are its shares of the means over the whole batch."""
@@ -253,8 +250,6 @@ class DeviceModel:
         compiling = compiled_blocks(self.module) if is_compiled else nullcontext()
         with self.autocast(), compiling, hooks.measure_pass(self.module) as metrics:
             nats, state, terms = objective(tokens, state)
-        if num_targets is not None:
-            nats = nats[:, -num_targets:]
         share = len(tokens) / batch_size
         loss = nats.mean()
         (sum(terms.values(), loss) * (share * scale)).backward()  # type: ignore[no-untyped-call]
@@ -275,7 +270,7 @@ class DeviceModel:
         inputs = [scale.sqrt(), *batch.select_rows(slice(plan.micro_batch)).list_tensors()]
         shapes = [None if values is None else values.shape for values in inputs]
         addresses = [values.data_ptr() for values in self.module.parameters()]
-        key = plan, len(batch.tokens), batch.num_targets, shapes, addresses
+        key = plan, len(batch.tokens), shapes, addresses
         if key != self._shortcut_key:
             self.release()
             try:

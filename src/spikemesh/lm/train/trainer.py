@@ -30,11 +30,9 @@ from spikemesh.diloco.ranks import Ranks
 from spikemesh.diloco.round_length import RoundLength
 from spikemesh.diloco.staging import download, upload
 from spikemesh.errors import InsufficientMemory
-from spikemesh.lm.assigned.batches import AssignedBatches
-from spikemesh.lm.assigned.text import AssignedText
 from spikemesh.lm.data.batches import TokenizedText, take_eval_sequences
 from spikemesh.lm.data.documents import ConcatenatedText, Text
-from spikemesh.lm.data.stream import Batches, BatchStream, Pieces, Position, SpanStream, TextPieces
+from spikemesh.lm.data.stream import BatchStream, Pieces, Position, SpanStream, TextPieces
 from spikemesh.lm.family import Family, list_lr_multipliers, load_module
 from spikemesh.lm.tokenizer import TextTokenizer
 from spikemesh.lm.train.config import DevicePlan, TrainConfig
@@ -82,9 +80,9 @@ class Trainer(LocalModel):
         train_config: Hyperparameters of the inner loop.
         outer_config: Hyperparameters of the outer optimizer.
         initial_weights: The run's initial weights [A].
-        text: The text to train on, in memory, as the pieces of a dataset, or as a public run has assigned it.
-        seed: This worker's seed for the order of a text that is not assigned.
-        position: Where to continue reading such a text.
+        text: The text to train on, in memory or as the pieces of a dataset.
+        seed: This worker's seed for the order of the text.
+        position: Where to continue reading it.
         held_out: Text for measuring losses, which no worker trains on.
         fixed_point_exponent: Every value in an update is an integer multiple of `2 ** fixed_point_exponent`.
         plan: The device, precision and micro-batch size (see `plan_training`). None runs whole batches on the CPU in
@@ -115,7 +113,7 @@ class Trainer(LocalModel):
         train_config: TrainConfig,
         outer_config: OuterConfig,
         initial_weights: Vector,
-        text: Text | Pieces | AssignedText,
+        text: Text | Pieces,
         *,
         seed: int,
         position: Position | None = None,
@@ -133,7 +131,7 @@ class Trainer(LocalModel):
         self.train_config = train_config
         self._seed = seed
         # This starts a download, which then overlaps with building the model.
-        self.batches = self._open_batches(text, family.tokenizer, position)
+        self.batches = stream_batches(text, family.tokenizer, train_config, seed=seed, position=position)
         self.data_wait_s = 0.0
         with explain_out_of_memory():
             self.model = load_module(family, initial_weights)
@@ -179,16 +177,11 @@ class Trainer(LocalModel):
         if self.train_config.inner_steps != self.learner.round_length.num_steps:
             self.learner.round_length = RoundLength(self.train_config.inner_steps)
 
-    def replace_text(self, text: Pieces | AssignedText) -> None:
+    def replace_text(self, text: Pieces) -> None:
         """Train on another dataset from the next step on."""
-        self.batches = self._open_batches(text, self.step.model.family.tokenizer, self.batches.position)
-
-    def _open_batches(
-        self, text: Text | Pieces | AssignedText, tokenizer: TextTokenizer, position: Position | None
-    ) -> Batches:
-        if isinstance(text, AssignedText):
-            return AssignedBatches(text, lambda: self.learner.step)
-        return stream_batches(text, tokenizer, self.train_config, seed=self._seed, position=position)
+        tokenizer = self.step.model.family.tokenizer
+        position = self.batches.position
+        self.batches = stream_batches(text, tokenizer, self.train_config, seed=self._seed, position=position)
 
     def run(
         self,

@@ -20,10 +20,9 @@ from spikemesh.public.aggregator.run_screening import RunScreening, read_conditi
 from spikemesh.public.aggregator.schedule import Schedule
 from spikemesh.public.aggregator.slots import GRACE_ROUNDS
 from spikemesh.public.fragments import split_model
-from spikemesh.public.limits import count_run_rounds, find_rejection, get_max_update_tokens
+from spikemesh.public.limits import find_rejection, get_max_update_tokens
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import Submitted
-from spikemesh.public.screening.counting import DrawnAudits
 from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.public.screening.screening import ClosedCohort, Screening
 from spikemesh.run.config.link import Link
@@ -70,7 +69,6 @@ class Aggregator:
         self._lock = asyncio.Lock()
         self._is_running = False
         self._failed_fragments = set[int]()  # Those whose waiting cohort could not be screened.
-        self._has_audit_error = False
         self._member_bytes = 0  # The size of the members' updates that have arrived during this round.
         genesis = context.ledger.genesis
         fragments = split_model(genesis.tensors, genesis.num_fragments)
@@ -79,16 +77,8 @@ class Aggregator:
         last_index = len(fragments) - 1 if latest is None else latest.fragment % len(fragments)
         self.schedule = Schedule(context.ledger, context.clock, fragments, first_index=last_index)
         self._publisher = Publisher(context)
-        secret = _derive_secret(context, b"lots")
-        self.queue = GuestQueue(
-            node,
-            self.schedule,
-            lambda: self.guests,
-            self._publisher.get_inherited,
-            secret,
-            link,
-            model.estimate_audit_bytes,
-        )
+        secret = _derive_secret(context)
+        self.queue = GuestQueue(node, self.schedule, lambda: self.guests, self._publisher.get_inherited, secret, link)
         self.outage: str | None = None
         node.uploads.priorities.slot_holders = self.queue.slots.holders
 
@@ -141,8 +131,7 @@ class Aggregator:
         # The average gradient describes the old text or model, and a guest must not answer for a rate that was too
         # high. A new screening takes the reputations from the aggregates that count.
         if screening is None or screening.conditions != read_conditions(context.ledger.records):
-            secret = _derive_secret(context, b"screening")
-            screening = await context.offload(RunScreening, context, self._model, self.schedule.fragments, secret)
+            screening = await context.offload(RunScreening, context, self._model, self.schedule.fragments)
             self.queue.log.forget_recent()
         assert screening is not None
         updates = await context.offload(screening.observe_newest, context.ledger.records)
@@ -277,8 +266,7 @@ class Aggregator:
         max_claim = get_max_update_tokens(replica.records)
         updates = [Submitted(update, delta, min(update.num_tokens, max_claim)) for update, delta in cohort]
         try:
-            audits = await self._draw_audits(screening, updates)
-            closed = await context.offload(_screen, screening, context, updates, audits, replica)
+            closed = await context.offload(_screen, screening, context, updates, replica)
         except MEASURING_ERRORS as error:
             self._report_outage(error)
             # The cohort waits for the end of the outage, but only once, in case the cohort itself is the cause.
@@ -319,19 +307,6 @@ class Aggregator:
         context.events.emit(Notice.debug(Code.COHORT_CLOSED, text, num_updates=len(cohort), num_used=num_used))
         return has_published
 
-    async def _draw_audits(self, screening: Screening, updates: Sequence[Submitted]) -> DrawnAudits:
-        """Download the text for a cohort's audits. It goes before further updates, since an aggregate waits for it."""
-        context = self._context
-        with self.queue.hold_downloads():
-            audits = await context.offload(screening.draw_audits, updates)
-        self.schedule.record_reading()
-
-        if audits.error is not None and not self._has_audit_error:  # One warning per outage is enough.
-            context.events.emit(Notice.failure(Code.AGGREGATION_FAILED, "audit a guest", audits.error))
-        if audits.chances:
-            self._has_audit_error = audits.error is not None
-        return audits
-
     def _report_withheld(self, reason: str) -> None:
         self._context.events.emit(
             Notice.info(Code.AGGREGATE_WITHHELD, f"withheld an aggregate, because {reason}", reason=reason)
@@ -356,19 +331,15 @@ class Aggregator:
             self.outage = None
 
 
-def _screen(
-    screening: Screening, context: NodeContext, updates: Sequence[Submitted], audits: DrawnAudits, replica: Replica
-) -> ClosedCohort:
+def _screen(screening: Screening, context: NodeContext, updates: Sequence[Submitted], replica: Replica) -> ClosedCohort:
     """Screen a cohort on the weights of `replica`. This blocks."""
     records = replica.records
     budget_tokens = records.budget_tokens or math.inf
     closed = screening.close_cohort(
         updates,
-        audits,
         context.ledger.materialize(replica.accumulator),
         num_aggregators=max(1, len(records.roster.sealers)),
         progress=records.num_tokens / budget_tokens,
-        run_rounds=count_run_rounds(records),
     )
     # A node's heap never shrinks by itself (`keep_freed_memory`), so it would keep the size of its busiest cohort.
     release_freed_memory()
@@ -394,7 +365,7 @@ def _describe_short_step(length: float) -> Notice:
     return Notice.warning(Code.STEP_SHORTENED, text, hint=hint, length=length)
 
 
-def _derive_secret(context: NodeContext, purpose: bytes) -> bytes:
+def _derive_secret(context: NodeContext) -> bytes:
     """Return 32 bytes that only this node knows, and that differ at each start. Its random generator is no secret."""
     start = repr(context.clock.time_s()).encode()
-    return blake3(b"spikemesh aggregation\0" + purpose + start, key=context.identity.secret).digest()
+    return blake3(b"spikemesh aggregation\0" + start, key=context.identity.secret).digest()

@@ -10,9 +10,8 @@ are all bounded. docs/design/limits.md lists the bounds.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
@@ -57,9 +56,6 @@ MAX_NEW_DOWNLOADS = 4
 SLOW_PART_SHARE = 1 / 16
 """A download is slow once a request has been open for this share of an interval, or for `SLOW_PART_S`."""
 
-MAX_HOLD_SHARE = 1 / 4
-"""Downloads are held back for at most this share of an interval. A slow host of the dataset leaves the link idle."""
-
 MAX_LATE_NEW_KEYS = 32
 """The most new keys whose downloads continue into the next round. Slow keys could otherwise keep all its slots."""
 
@@ -86,7 +82,6 @@ class GuestQueue:
         get_guests: Returns the reputation and the status of each known key.
         get_inherited: Returns the last aggregate of this node's earlier processes.
         secret: 32 bytes that guests cannot guess.
-        estimate_audit_bytes: Returns what one audit downloads.
 
     Attributes:
         downloading: The fragment that is being downloaded from each key. On arrival, it joins its next cohort.
@@ -101,21 +96,17 @@ class GuestQueue:
         get_inherited: Callable[[], Update | None],
         secret: bytes,
         link: Link,
-        estimate_audit_bytes: Callable[[], float],
     ) -> None:
         self._context = node.context
         self._peers = node.peers
         self._schedule = schedule
         self._get_guests = get_guests
-        self._estimate_audit_bytes = estimate_audit_bytes
         self._get_inherited = get_inherited
         self._member_bytes = 0.0
         self.slots = Slots(link, self._read_traffic(), secret, self)
         self._num_attempts = [Counter[bytes]() for _ in schedule.fragments]
         self._requests: asyncio.Queue[tuple[Update, Source]] = asyncio.Queue()
         self._tasks: dict[bytes, asyncio.Task[None]] = {}  # The downloads by key, oldest first.
-        self._may_download = asyncio.Event()
-        self._may_download.set()
         self._spools: dict[int, _Spool] = {}
         self._closing = set[tuple[bytes, int]]()  # The keys and the fragment of the cohort that is closing.
         self.downloading: dict[bytes, Update] = {}
@@ -126,9 +117,9 @@ class GuestQueue:
         entry = self._get_guests().get(key)
         return entry is not None and entry.is_established
 
-    def get_proven_speed(self, key: bytes) -> int:
+    def get_known_speed(self, key: bytes) -> int:
         entry = self._get_guests().get(key)
-        return 0 if entry is None else entry.speed
+        return entry.num_tokens if entry is not None and entry.is_established else 0
 
     def is_invited(self, key: bytes) -> bool:
         return key in self._context.ledger.roster.invited_guests
@@ -144,7 +135,6 @@ class GuestQueue:
             num_aggregators=max(1, len(ledger.roster.sealers)),
             round_s=get_round_s(ledger.records),
             member_bytes=self._member_bytes,
-            audit_bytes=self._estimate_audit_bytes(),
         )
 
     @property
@@ -319,7 +309,6 @@ class GuestQueue:
             start_s = now_s()
             # A slow download gives up its permit, and continues until the end of the task group.
             async with asyncio.TaskGroup() as own_group, permits[is_established]:
-                await self._may_download.wait()
                 self._schedule.record_wait(now_s() - start_s, is_established=is_established)
                 download = own_group.create_task(receive(update, source))
                 await self._wait_while_fast(update.signer, download)
@@ -334,19 +323,6 @@ class GuestQueue:
                 task = group.create_task(receive_in_turn(update, source))
                 task.add_done_callback(partial(forget, update.signer))
                 self._tasks[update.signer] = task
-
-    @contextlib.contextmanager
-    def hold_downloads(self) -> Iterator[None]:
-        """Start no further downloads for a while. Beside them, another transfer would get a 17th of a busy link."""
-        self._may_download.clear()
-        timer = asyncio.get_running_loop().call_later(
-            MAX_HOLD_SHARE * self._schedule.interval_s, self._may_download.set
-        )
-        try:
-            yield
-        finally:
-            timer.cancel()
-            self._may_download.set()
 
     async def _wait_while_fast(self, key: bytes, download: asyncio.Task[None]) -> None:
         """Wait until the download from `key` has ended, is slow, or has lasted as long as a fragment should take."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 
-import numpy as np
-
 from spikemesh.errors import BlobMissing, StoreCorrupt
 from spikemesh.public.fragments import Fragment
 from spikemesh.public.screening.model import ScreeningModel
@@ -21,22 +19,16 @@ MAX_OBSERVED = 1024
 class RunScreening(Screening):
     """The screening of a node, which remembers the updates that it has seen. Its methods block.
 
-    Args:
-        secret: 32 bytes that guests cannot guess.
-
     Attributes:
         conditions: What `read_conditions` returned when this screening began.
     """
 
-    def __init__(
-        self, context: NodeContext, model: ScreeningModel, fragments: Sequence[Fragment], secret: bytes
-    ) -> None:
+    def __init__(self, context: NodeContext, model: ScreeningModel, fragments: Sequence[Fragment]) -> None:
         ledger = context.ledger
         super().__init__(
             model,
             fragments=fragments,
             fixed_point_exponent=ledger.genesis.fixed_point_exponent,
-            rng=np.random.default_rng(int.from_bytes(secret)),
             scratch_folder=ledger.store.folder,
         )
         self.conditions = read_conditions(ledger.records)

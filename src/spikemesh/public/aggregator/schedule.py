@@ -61,8 +61,7 @@ class Schedule:
         self._clock = clock
         self._start_s = -math.inf
         self._closing_s = 0.0  # The time spent on closing the cohorts of this round.
-        self._reading_s = 0.0  # The part of it in which the text of their audits was downloaded.
-        self._busy_times_s = deque([0.0], maxlen=2)  # That part or the rest of the last rounds, whichever was longer.
+        self._busy_times_s = deque([0.0], maxlen=2)  # The same for the last rounds.
         self._bytes_per_s: dict[bytes, float] = {}
         # The longest waits for a download permit, by whether the key is established.
         self._waits_s = {True: 0.0, False: 0.0}
@@ -99,19 +98,14 @@ class Schedule:
         self._last_waits_s = self._waits_s
         self._waits_s = {True: 0.0, False: 0.0}
 
-    def record_reading(self) -> None:
-        """Note that the cohort which began to close at `start_closing` has the text for its audits."""
-        self._reading_s += self._clock.boottime_s() - self._start_s
-
     def record_closing(self) -> None:
         """Note that the cohort which began to close at `start_closing` has been screened and published."""
         self._closing_s += self._clock.boottime_s() - self._start_s
 
     def end_round(self) -> None:
         if self._closing_s:  # A round without guests says nothing about this node's speed.
-            self._busy_times_s.append(max(self._reading_s, self._closing_s - self._reading_s))
+            self._busy_times_s.append(self._closing_s)
         self._closing_s = 0.0
-        self._reading_s = 0.0
 
     def record_wait(self, duration_s: float, *, is_established: bool) -> None:
         self._waits_s[is_established] = max(self._waits_s[is_established], duration_s)

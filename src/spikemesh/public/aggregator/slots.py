@@ -1,4 +1,4 @@
-"""Decide which guests an aggregator takes, so that its slots go to those who prove the most tokens.
+"""Decide which guests an aggregator takes, so that its slots go to those who contribute the most tokens.
 
 A key starts in a trial slot, which is drawn by lot. If its work counts there, it moves to a regular slot, which it
 keeps until a far faster guest needs it. Time is counted in rounds, so no slot expires while the aggregator sleeps. See
@@ -35,7 +35,7 @@ TRIAL_ROUNDS = 3
 """A trial is over this many rounds after its first fragment has counted or failed."""
 
 SPEED_ROUNDS = 5
-"""A guest's speed is the median of its tokens in this many rounds, which ignores a failed audit and a single burst."""
+"""A guest's speed is the median of its tokens in this many rounds, which ignores a single failure or burst."""
 
 DISPLACING_SPEEDUP = 2
 """A guest displaces another only if it is this many times as fast, because each change costs a download."""
@@ -46,7 +46,7 @@ MAX_REMEMBERED_KEYS = 8192
 
 
 class KeyFacts(Protocol):
-    """What the run and its audits say about a key."""
+    """What the run and its screening say about a key."""
 
     def is_admitted(self, key: bytes) -> bool:
         """Return whether the key may have a slot at all."""
@@ -55,8 +55,8 @@ class KeyFacts(Protocol):
 
     def is_established(self, key: bytes) -> bool: ...
 
-    def get_proven_speed(self, key: bytes) -> int:
-        """Return the tokens per round that the key has proven, here or at another aggregator."""
+    def get_known_speed(self, key: bytes) -> int:
+        """Return the tokens per round that have last counted for the key, here or at another aggregator."""
 
 
 @dataclass
@@ -150,7 +150,7 @@ class Slots:
         return True
 
     def record_tokens(self, key: bytes, num_tokens: float, *, has_failed: bool) -> None:
-        """Add the tokens that a fragment counts for to its guest's round. Waiting for an audit starts no trial."""
+        """Add the tokens that a fragment counts for to its guest's round. A withheld one starts no trial."""
         slot = self._slots.get(key)
         if slot is None:
             return
@@ -213,7 +213,7 @@ class Slots:
     def _add(self, key: bytes) -> bool:
         """Give `key` a regular slot if its invite or its known speed earns one, or else a free slot for a trial."""
         is_invited = self._facts.is_invited(key)
-        speed = self._past_speeds.get(key, self._facts.get_proven_speed(key))
+        speed = self._past_speeds.get(key, self._facts.get_known_speed(key))
         max_holders = max(self.capacity, len(self._slots))
         if is_invited or self._free_regular_slot(speed):
             if len(self._slots) == max_holders and not self._displace_weakest():

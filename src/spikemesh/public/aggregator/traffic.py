@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import math
 from bisect import bisect_left
 from dataclasses import dataclass
 
-from spikemesh.public.screening.proofs import MAX_MEAN_ROUNDS, MAX_ROUNDS
 from spikemesh.public.signs import Selection
 from spikemesh.run.config.link import Link
 from spikemesh.swarm.crdt.aggregates import (
@@ -25,17 +23,11 @@ SERVED_COPIES = 3
 DOWNLOAD_SHARE = 0.7
 """The guests' updates may fill this share of the download. The rest lets late ones catch up, and is the household's."""
 
-AUDITED_DOWNLOAD_SHARE = 0.85
-"""The updates and the audits together may fill this share."""
-
-ROUNDS_PER_AUDIT = MAX_MEAN_ROUNDS * (1 - math.exp(-MAX_ROUNDS / MAX_MEAN_ROUNDS))
-"""The mean time between two audits of a key that has been established for long, which is 4.2 rounds."""
-
 UPLOAD_SHARE = 0.9
 """The rest of the upload is for gossip and for newcomers."""
 
 MONTHLY_SHARE = 0.9
-"""The rest of a monthly limit is for newcomers and their audits, and for the text on which the aggregator screens."""
+"""The rest of a monthly limit is for newcomers, and for the text on which the aggregator screens."""
 
 MONTHLY_LIMIT = "monthly limit"
 
@@ -49,18 +41,12 @@ class AggregatorTraffic:
 
     Attributes:
         member_bytes: The size of the updates that the members publish in a round.
-        audit_bytes: What one audit downloads of the dataset.
     """
 
     num_coordinates: int
     num_aggregators: int
     round_s: float
     member_bytes: float = 0.0
-    audit_bytes: float = 0.0
-
-    def estimate_audits_bytes(self, num_guests: int) -> float:
-        """Estimate the part of the download that the audits of this many guests take."""
-        return (1 + PROTOCOL_OVERHEAD) * self.audit_bytes * num_guests / ROUNDS_PER_AUDIT
 
     def estimate_bytes(self, num_guests: int) -> Traffic:
         """Estimate the traffic of an aggregator with this many guests."""
@@ -70,17 +56,14 @@ class AggregatorTraffic:
         download_bytes = guests_bytes + num_others * aggregate_bytes + self.member_bytes
         num_copies = min(SERVED_COPIES, num_guests + num_others)
         upload_bytes = num_copies * (aggregate_bytes + self.member_bytes)
-        audits_bytes = self.estimate_audits_bytes(num_guests)
-        return Traffic((1 + PROTOCOL_OVERHEAD) * download_bytes + audits_bytes, (1 + PROTOCOL_OVERHEAD) * upload_bytes)
+        return Traffic((1 + PROTOCOL_OVERHEAD) * download_bytes, (1 + PROTOCOL_OVERHEAD) * upload_bytes)
 
     def compute_loads(self, link: Link, num_guests: int) -> dict[str, float]:
         """Return which share of the usable download, upload and monthly limit, if there is one, these guests need."""
         download_bytes, upload_bytes = self.estimate_bytes(num_guests)
         bytes_per_mbit = self.round_s * 1e6 / 8
-        updates_bytes = download_bytes - self.estimate_audits_bytes(num_guests)
-        needed_bytes = max(updates_bytes / DOWNLOAD_SHARE, download_bytes / AUDITED_DOWNLOAD_SHARE)
         loads = {
-            "download": needed_bytes / (link.download_mbit * bytes_per_mbit),
+            "download": download_bytes / (DOWNLOAD_SHARE * link.download_mbit * bytes_per_mbit),
             "upload": upload_bytes / (UPLOAD_SHARE * link.upload_mbit * bytes_per_mbit),
         }
         if link.monthly_gb:

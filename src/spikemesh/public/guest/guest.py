@@ -18,7 +18,6 @@ from spikemesh.notices import Code, Notice
 from spikemesh.public.guest.choice import AggregatorChoice
 from spikemesh.public.guest.contact import Contact
 from spikemesh.public.guest.outbox import Outbox
-from spikemesh.public.guest.pace import Pace
 from spikemesh.public.guest.sent_updates import PendingFragments, SentUpdates
 from spikemesh.public.guest.state import Applying, Idle, Obstacle, Starting, State, Training, Waiting
 from spikemesh.public.limits import MIN_GRACE_S, count_aggregates, find_rejection, get_round_s, lacks_invite
@@ -87,7 +86,6 @@ class Guest:
         self.state: State = Idle()
         self.max_bytes = PART_BYTES
         self.outbox = Outbox(node)
-        self.pace = Pace()
         self._has_stepped = False
         self.sent = SentUpdates(self._handle_outcome, self.num_fragments)
         self.pending = PendingFragments(self.num_fragments)
@@ -430,8 +428,6 @@ class Guest:
     def _handle_outcome(self, seq: int, aggregator: bytes, rejection: Rejection | None) -> None:
         node = self.node
         num_rounds = self._choice.add_outcome(aggregator, rejection, num_aggregators=len(node.ledger.roster.sealers))
-        if self.outbox.newest is not None:
-            self.pace.add_outcome(rejection, self.outbox.newest.body.num_tokens)
         if rejection is None:
             self._pause_end_s = -math.inf
             return

@@ -12,10 +12,9 @@ from spikemesh.diloco.policy import RoundPolicy, Wait
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.public.fragments import split_model
 from spikemesh.public.guest.guest import Guest
-from spikemesh.public.guest.pace import compute_warmup_steps
 from spikemesh.public.guest.sending import DelayMeter, FragmentSender
 from spikemesh.public.guest.state import Obstacle, Training, Waiting
-from spikemesh.public.limits import SHORT_ROUND_STEPS, count_run_rounds, get_max_update_tokens
+from spikemesh.public.limits import get_max_update_tokens
 from spikemesh.public.reasons import describe_pause
 from spikemesh.swarm.codec import Tensors, sign_record
 from spikemesh.swarm.crdt import RecordSet, Update
@@ -86,12 +85,7 @@ class GuestRounds(RoundPolicy):
         if not learner.round_steps:
             return None
         step_tokens = learner.round_tokens // learner.round_steps
-        records = self._node.ledger.records
-        own_limit = max(self._guest.pace.max_tokens, SHORT_ROUND_STEPS * step_tokens)
-        max_tokens = min(get_max_update_tokens(records), own_limit)
-        if records.roster.genesis.is_audited:
-            warmup_steps = compute_warmup_steps(count_run_rounds(records))
-            max_tokens = min(max_tokens, warmup_steps * step_tokens)
+        max_tokens = get_max_update_tokens(self._node.ledger.records)
         if not self._sender.may_train(step_tokens, round_tokens=learner.round_tokens, max_tokens=max_tokens):
             return Wait(None, poll_s / self._guest.num_fragments)
         return None
@@ -109,7 +103,6 @@ class GuestRounds(RoundPolicy):
         return None if newest is None else newest.body
 
     def find_first_step(self) -> int:
-        # The step decides which text comes next, and no aggregator counts a text twice.
         last = self.get_last_update()
         own_step = 0 if last is None else last.step
         return max(own_step, self._node.ledger.records.find_max_step(self._node.id))

@@ -78,9 +78,7 @@ class SentUpdates:
             return
         sent.rejections[fragment] = reason
         if self._is_rejected(sent):
-            # After a failed audit, the other fragments are only unproven.
-            has_failed = Rejection.FAILED_AUDIT in sent.rejections.values()
-            self._give_up(seq, sent, Rejection.FAILED_AUDIT if has_failed else reason)
+            self._give_up(seq, sent, reason)
 
     def _is_rejected(self, sent: _Sent) -> bool:
         return len(sent.rejections) > self._num_fragments / 2

@@ -65,14 +65,18 @@ class Cohort:
         self.standings = standings
         self.active_keys = recent.get_guests().keys() | self.updates.keys()
         self._token_rms = token_rms
+        for key, submitted in list(self.updates.items()):
+            standings.add_update(submitted.update, submitted.num_tokens)
+            if not submitted.num_tokens:
+                self.reject(key, Rejection.INVALID)
 
     def reject(self, key: bytes, rejection: Rejection) -> None:
-        """Leave an update out. That alone changes neither the proof nor the reputation of its key."""
+        """Leave an update out. That alone does not change the standing of its key."""
         del self.updates[key]
         self.rejections[key] = rejection
 
     def get_tokens(self, key: bytes) -> int:
-        """Return the tokens that the update of `key` counts for, once they have been counted."""
+        """Return the tokens that the update of `key` counts for."""
         return self.standings.get(key).num_tokens
 
     def estimate_rms(self, key: bytes) -> float:
@@ -111,10 +115,11 @@ def weigh(cohort: Cohort, mean_speed: float, tensor_spans: Sequence[slice]) -> d
 
 
 def list_entries(cohort: Cohort, shares: Mapping[bytes, Share]) -> tuple[AggregateEntry, ...]:
-    """Return the entries of an aggregate: the keys whose updates are used, and as many of the demoted keys as fit."""
+    """Establish the keys whose updates are used. Return their entries, and those of as many demoted keys as fit."""
     standings = cohort.standings
     entries = {}
     for key, share in shares.items():
+        standings.establish(key)
         entry = standings.get(key)
         clipped_size = share.rms / cohort.estimate_rms(key)
         seq = cohort.updates[key].update.seq  # It is not the key's newest if this fragment was late.

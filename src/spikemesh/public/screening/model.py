@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
-from spikemesh.public.fragments import Fragment
 from spikemesh.swarm.crdt import Settings
 from spikemesh.utils.coordinates import LrMultiplier, Vector
 from spikemesh.utils.coordinates.arrays import NUMPY, Arrays
@@ -33,37 +32,6 @@ def calculate_with_numpy(function: Callable[[Arrays], Result], /) -> Result:
     return function(NUMPY)
 
 
-class Claim(NamedTuple):
-    """A guest's statement that the `delta` [P] of a `fragment` comes from training on the text of these `steps`."""
-
-    key: bytes
-    steps: range
-    fragment: Fragment
-    delta: Vector
-
-
-Audit = Callable[[Vector], bool]
-"""Returns whether a claim holds at the merged weights [A]. It has its text already, and only computes."""
-
-
-class AuditModel(Protocol):
-    """What an aggregator needs to check its guests' claims. `WindowAudit` does that for a language model."""
-
-    @property
-    def step_tokens(self) -> int:
-        """The number of tokens in one step."""
-
-    def can_audit(self, fragment: Fragment) -> bool:
-        """Return whether the changes of `fragment` can show what a guest has read."""
-
-    def prepare(self, claim: Claim, rng: np.random.Generator) -> Audit:
-        """Draw and download the text on which a claim is tested. Guests must not be able to predict `rng`.
-
-        Raises:
-            DataError: If the text cannot be read now.
-        """
-
-
 @dataclass(frozen=True, kw_only=True)
 class ScreeningModel:
     """The functions with which an aggregator screens its guests' updates.
@@ -81,8 +49,6 @@ class ScreeningModel:
         calculate: Runs the arithmetic on guests' updates, which must not read a gradient of `compute_gradient`.
         score_on_gpu: Takes weights [A] and documents, and returns their loss in nats per byte, or None if there is no
             GPU to compute it on now. Another thread may call it meanwhile.
-        audit: None if the run cannot be audited. It then takes only invited guests, and believes their claims.
-        estimate_audit_bytes: Returns what one audit downloads of the current dataset. It never fails.
         steer: Has the other functions follow the run's current learning rate and dataset. It never fails.
     """
 
@@ -93,6 +59,4 @@ class ScreeningModel:
     lr_multipliers: Sequence[LrMultiplier] = ()
     calculate: Calculate = calculate_with_numpy
     score_on_gpu: Callable[[Vector, Sequence[bytes], Progress], float | None] = lambda *_: None
-    audit: AuditModel | None = None
-    estimate_audit_bytes: Callable[[], float] = lambda: 0.0
     steer: Callable[[Settings], None] = lambda _: None

@@ -1,7 +1,7 @@
 """Find what is typical of an update in the current round. The limits on norms and on scores follow from that.
 
-The *peers* are the established keys of this cohort and of each aggregator's latest list. Each has as much say as it has
-tokens that count, so further keys gain nobody anything.
+The *peers* are the keys of this cohort and of each aggregator's latest list. Each has as much say as it has tokens that
+count.
 """
 
 from __future__ import annotations

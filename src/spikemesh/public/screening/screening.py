@@ -14,18 +14,14 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-import numpy as np
-
 from spikemesh.public.fragments import Fragment
 from spikemesh.public.limits import NEGLIGIBLE_WEIGHT
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import Cohort, Submitted, find_delay, list_entries, weigh
-from spikemesh.public.screening.counting import Auditor, DrawnAudits, believe_claims
 from spikemesh.public.screening.loss_test import LossTest, Trial
 from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.public.screening.outer_step import OuterStep
 from spikemesh.public.screening.peers import RecentUpdates, compute_mean_speed, count_effective_workers
-from spikemesh.public.screening.proofs import LENIENT_ROUNDS
 from spikemesh.public.screening.scores import add_gradient_, measure
 from spikemesh.public.screening.short_vector import ShortVector
 from spikemesh.public.screening.standings import MIN_TRUST, Standings
@@ -84,7 +80,6 @@ class Screening:
 
     Args:
         fragments: The fragments of the run's model.
-        rng: Draws the audits. Guests must not be able to predict it.
         scratch_folder: Where the temporary file of a large delta goes.
     """
 
@@ -94,7 +89,6 @@ class Screening:
         *,
         fragments: Sequence[Fragment],
         fixed_point_exponent: int,
-        rng: np.random.Generator,
         scratch_folder: Path | None = None,
     ) -> None:
         self._model = model
@@ -110,8 +104,6 @@ class Screening:
                 calculate=model.calculate,
             )
             self._fragments.append(_FragmentState(outer))
-        self._auditor = None if model.audit is None else Auditor(model.audit, fragments, rng)
-        self._num_rounds = 0
         self._recent = RecentUpdates()
         self._gradient = ShortVector(num_coordinates)
         self._is_gradient_due = True
@@ -128,7 +120,7 @@ class Screening:
         self._recent.add(update, is_own=is_own)
         if update.aggregate:
             standings = self._standings.copy()
-            standings.adopt(update.aggregate, self._num_rounds)
+            standings.adopt(update.aggregate)
             standings.compare_with(self._recent.get_guests())
             self._standings = standings
 
@@ -137,33 +129,23 @@ class Screening:
         """The latest entry of each known key. This snapshot is safe to read from any thread."""
         return self._standings.guests
 
-    def draw_audits(self, updates: Sequence[Submitted]) -> DrawnAudits:
-        """Decide which of a cohort's `updates` are audited, and download their text. This hardly computes."""
-        if self._auditor is None:
-            return DrawnAudits()
-        return self._auditor.draw(updates, self._standings, self._get_time(updates[0].update.fragment))
-
     def close_cohort(
         self,
         updates: Sequence[Submitted],
-        audits: DrawnAudits,
         theta: Vector,
         *,
         num_aggregators: int,
         progress: float,
-        run_rounds: float = math.inf,
     ) -> ClosedCohort:
-        """Audit, score, clip and add up the `updates`, and take an outer step.
+        """Score, clip and add up the `updates`, and take an outer step.
 
         If the model or the disk raises an error, nobody has been judged, and the same cohort can be closed again.
 
         Args:
             updates: The same fragment of one to `MAX_AGGREGATE_ENTRIES` keys, in the order of their arrival.
-            audits: What `draw_audits` has returned for them just before.
             theta: The merged weights [A].
             num_aggregators: The number of the run's aggregators, including this one.
             progress: The fraction of the run's budget that is spent.
-            run_rounds: The number of rounds that the whole run has had. Audits are lenient in the first few.
         """
         if self._is_gradient_due:  # The model's passes do not shrink with a fragment, so one serves a whole round.
             add_gradient_(self._gradient, self._model.compute_gradient(theta), self._model.lr_multipliers)
@@ -172,11 +154,6 @@ class Screening:
         round_rms = max(self._model.estimate_change(progress), MIN_EXPECTED_CHANGE)
         cohort = Cohort(updates, self._standings.copy(), self._recent, round_rms / math.sqrt(self._model.round_tokens))
         state = self._fragments[cohort.fragment]
-        if self._auditor is None:
-            believe_claims(cohort)
-        else:
-            time = self._get_time(cohort.fragment)
-            self._auditor.count_tokens(cohort, audits, theta, time, is_lenient=run_rounds < LENIENT_ROUNDS)
         self._reject_untrusted(cohort, state.outer.fragment)
         trial, entries = self._find_harmless_aggregate(cohort, state, theta, num_aggregators)
 
@@ -197,7 +174,6 @@ class Screening:
     def end_round(self) -> None:
         """Note that each fragment has had its turn, with or without a cohort. Workers who have left are forgotten."""
         self._recent.end_round()
-        self._num_rounds += 1
         self._is_gradient_due = True
 
     def get_remainder(self, fragment: int) -> Vector | None:
@@ -208,10 +184,6 @@ class Screening:
         """Forget all remainders, so that no later aggregate holds a part of the earlier cohorts."""
         for state in self._fragments:
             state.remainder = None
-
-    def _get_time(self, fragment: int) -> float:
-        """Return the time in rounds at which this round's cohort of a fragment closes."""
-        return self._num_rounds + fragment / len(self._fragments)
 
     def _reject_untrusted(self, cohort: Cohort, fragment: Fragment) -> None:
         """Score the updates, and reject those whose keys then have a far lower reputation than their peers."""
@@ -228,6 +200,7 @@ class Screening:
         for key in list(cohort.updates):
             if standings.compute_trust(key) < MIN_TRUST:
                 cohort.reject(key, Rejection.LOW_REPUTATION)
+                standings.demote(key)
 
     def _find_harmless_aggregate(
         self, cohort: Cohort, state: _FragmentState, theta: Vector, num_aggregators: int, *, num_removals: int = 0
@@ -259,7 +232,7 @@ class Screening:
         if num_removals < MAX_REMOVALS and (culprits := test.find_culprits(shares, trial)):
             for key in sorted(culprits):
                 cohort.reject(key, Rejection.HARMFUL)
-                cohort.standings.demote(key)
+                cohort.standings.condemn(key)
             del trial  # This frees its vectors.
             return self._find_harmless_aggregate(cohort, state, theta, num_aggregators, num_removals=num_removals + 1)
 

@@ -1,7 +1,7 @@
-"""Keep what an aggregator knows about each key: what audits have proven, and the reputation of its updates.
+"""Keep what an aggregator knows about each key. See docs/design/aggregation.md.
 
-Audits show that a key works. Its reputation shows whether that work helps, in comparison with its peers. See
-docs/design/aggregation.md.
+A key's reputation shows whether its work helps, in comparison with its peers. It is *established* from its first update
+that is used, until one fails screening.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from statistics import fmean
 from msgspec.structs import replace
 
 from spikemesh.public.screening.peers import find_typical
-from spikemesh.public.screening.proofs import Proof
 from spikemesh.public.screening.scores import MAX_SCORE, cap_score
 from spikemesh.swarm.codec.records import MAX_ENTRY_NAME_BYTES
 from spikemesh.swarm.crdt import AggregateEntry, Update
@@ -40,52 +39,40 @@ class Standings:
     Attributes:
         num_fragments: The number of scores that a key gets in a round.
         guests: The latest entry of each key. The most recently seen key comes last.
-        proofs: What audits have shown about each of them. Its entry has the part that other aggregators need.
         first_scores: The scores of each key that has not been scored for a whole round yet.
-        demoted: The keys that have lost their proof here, and that no aggregate has reported yet.
+        demoted: The keys that have lost their standing here, and that no aggregate has reported yet.
         typical: The typical reputation of the peers.
     """
 
     num_fragments: int = 1
     guests: dict[bytes, AggregateEntry] = field(default_factory=dict)
-    proofs: dict[bytes, Proof] = field(default_factory=dict)
     first_scores: dict[bytes, tuple[float, ...]] = field(default_factory=dict)
     demoted: set[bytes] = field(default_factory=set)
     typical: float = MAX_SCORE
 
     def copy(self) -> Standings:
         return dataclasses.replace(
-            self,
-            guests=dict(self.guests),
-            proofs=dict(self.proofs),
-            first_scores=dict(self.first_scores),
-            demoted=set(self.demoted),
+            self, guests=dict(self.guests), first_scores=dict(self.first_scores), demoted=set(self.demoted)
         )
 
     def get(self, key: bytes) -> AggregateEntry:
         """Return the entry of `key`. An unknown key is new, and has the reputation 0."""
         return self.guests.get(key) or AggregateEntry(key=key, seq=0, round=0, num_updates=0, num_tokens=0)
 
-    def get_proof(self, key: bytes) -> Proof:
-        return self.proofs.get(key) or Proof(steps=(0,) * self.num_fragments)
-
     def get_peers(self, keys: Iterable[bytes]) -> list[AggregateEntry]:
-        """Return the entries of those `keys` that are established, and whose last update has counted."""
-        return [guest for guest in map(self.get, keys) if guest.is_established and guest.num_tokens]
+        """Return the entries of those `keys` that have tokens. Without the rejected ones, the bar would keep rising."""
+        return [guest for guest in map(self.get, keys) if guest.num_tokens]
 
-    def adopt(self, entries: Sequence[AggregateEntry], time: float) -> None:
+    def adopt(self, entries: Sequence[AggregateEntry]) -> None:
         """Adopt what an aggregate says about its guests, unless this node has judged a later update of theirs."""
         for entry in entries:
             if entry.seq > self.get(entry.key).seq:
-                self._store(replace(entry, reputation=cap_score(entry.reputation)))
-                proof = Proof.from_entry(entry, self.num_fragments, time)
-                steps = tuple(max(step, entry.step) for step in self.get_proof(entry.key).steps)
-                self.proofs[entry.key] = dataclasses.replace(proof, steps=steps)
+                self._store(replace(entry, reputation=cap_score(entry.reputation), proven_tokens=0, speed=0, step=0))
                 self.first_scores.pop(entry.key, None)
         self.forget_oldest()
 
-    def add_update(self, update: Update, proof: Proof, num_tokens: int) -> None:
-        """Make `update` the latest one of its signer. It counts for `num_tokens`, and has led to `proof`."""
+    def add_update(self, update: Update, num_tokens: int) -> None:
+        """Make `update` the latest one of its signer. It counts for `num_tokens`."""
         key = update.signer
         if key not in self.guests:
             self.first_scores[key] = ()
@@ -93,7 +80,6 @@ class Standings:
         name = update.name.encode()[:MAX_ENTRY_NAME_BYTES].decode(errors="ignore")
         seq = max(guest.seq, update.seq)
         self._store(replace(guest, seq=seq, round=update.round, num_updates=1, num_tokens=num_tokens, name=name))
-        self._set_proof(key, proof)
 
     def add_score(self, key: bytes, score: float, size: float) -> None:
         """Add the `score` of the latest update of `key` to its reputation."""
@@ -126,11 +112,20 @@ class Standings:
         shortfall = max(0.0, self.typical - self.get(key).reputation)
         return 1 - shortfall / max(self.typical, MIN_TRUST_RANGE)
 
+    def establish(self, key: bytes) -> None:
+        self._store(replace(self.get(key), is_established=True))
+
     def demote(self, key: bytes) -> None:
-        """Make a harmful key new again. It also loses its reputation, which its scores do not justify."""
+        """Make a key new again."""
+        if self.get(key).is_established:
+            self.demoted.add(key)
+        self._store(replace(self.get(key), is_established=False))
+
+    def condemn(self, key: bytes) -> None:
+        """Demote a harmful key. It also loses its reputation, which its scores do not justify."""
+        self.demote(key)
         self.first_scores.pop(key, None)
         self._store(replace(self.get(key), reputation=-MAX_SCORE))
-        self._set_proof(key, Proof(steps=self.get_proof(key).steps))
 
     def forget_oldest(self) -> None:
         """Bound the tables. New keys displace only new keys, so that a flood costs nobody their status."""
@@ -140,24 +135,8 @@ class Standings:
             keys = [key for key, guest in self.guests.items() if guest.is_established == is_established]
             for key in keys[:-MAX_KEYS]:
                 del self.guests[key]
-                del self.proofs[key]
                 self.first_scores.pop(key, None)
                 self.demoted.discard(key)
-
-    def _set_proof(self, key: bytes, proof: Proof) -> None:
-        guest = self.get(key)
-        if guest.is_established and not proof.proven_tokens:
-            self.demoted.add(key)
-        self.proofs[key] = proof
-        self._store(
-            replace(
-                guest,
-                is_established=proof.is_established,
-                proven_tokens=proof.proven_tokens,
-                speed=proof.speed,
-                step=min(proof.steps),
-            )
-        )
 
     def _store(self, guest: AggregateEntry) -> None:
         self.guests.pop(guest.key, None)

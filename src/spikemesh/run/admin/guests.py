@@ -22,7 +22,7 @@ class GuestFilter(NamedTuple):
         name: A pattern with the wildcards of a shell. Letter case does not matter.
         fewer_tokens: The guest's credit is below this.
         since_s: All its credit is in aggregates that were signed at this Unix time or later.
-        only_failed: Whether it must have lost its standing, through failed audits or harmful updates.
+        only_failed: Whether it must have lost its standing, through useless or harmful updates.
     """
 
     name: str | None = None

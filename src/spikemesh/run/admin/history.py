@@ -97,7 +97,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         last_time_s: Unix time of its last update, or else of its last aggregate, if any.
         reputation: For a guest, the moving average of its updates' scores, as the newest aggregate that lists it
             reports. It is near 0 for noise.
-        standing: For a guest, whether it has passed an audit, and has kept what that has proven.
+        standing: For a guest, whether its updates pass screening, or have done so before.
     """
 
     key: str

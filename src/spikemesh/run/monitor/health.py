@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from spikemesh.errors import advise_upgrade
 from spikemesh.notices import Code, Notice
 from spikemesh.run.monitor.divergence import find_divergence
-from spikemesh.run.monitor.statistics import AuditFinding, NodeStatistics, SealerContact
+from spikemesh.run.monitor.statistics import NodeStatistics, SealerContact, UnmetDecision
 from spikemesh.run.pause import PUBLIC_BAN_HINT
 from spikemesh.utils.titles import SealerTitle
 from spikemesh.utils.units import ID_DIGITS, format_bytes, format_count, format_duration, format_tokens, quote_path
@@ -345,14 +345,14 @@ def _iter_admin_problems(stats: NodeStatistics) -> Iterator[Notice]:
         )
 
 
-def list_findings(stats: NodeStatistics) -> list[AuditFinding]:
+def list_findings(stats: NodeStatistics) -> list[UnmetDecision]:
     """Return the admin's decisions that lack their full effect, except a removal whose model may be on its way."""
     download_s = DELIVERY_S + stats.num_parameters / SNAPSHOT_PARAMETERS_PER_S
     is_late = stats.sealing.reset_pending_s > download_s
     return [found for found in stats.sealing.findings if is_late or found.finding != "reset_pending"]
 
 
-def _describe_finding(found: AuditFinding, title: SealerTitle) -> Notice:
+def _describe_finding(found: UnmetDecision, title: SealerTitle) -> Notice:
     key = found.key[:ID_DIGITS]
     update = found.update[:ID_DIGITS]
     match found.finding:

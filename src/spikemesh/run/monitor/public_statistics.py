@@ -19,7 +19,7 @@ class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The number of this guest's updates in the run's aggregates."""
     num_credited_tokens: int = 0
     is_established: bool = False
-    """Whether the newest aggregate that lists this guest says that it has passed an audit."""
+    """Whether the newest aggregate that lists this guest says that its updates pass screening."""
     num_submitted: int = 0
     num_pending: int = 0
     """The number of updates that are on their way to an aggregator, or wait for its next aggregate."""

@@ -1,8 +1,8 @@
-"""Observe a run's sealers and audit their work. This only measures, and `health.py` decides what is a problem.
+"""Observe a run's sealers and check their work. This only measures, and `health.py` decides what is a problem.
 
 If no sealer signs manifests, the tail grows until it fills the node's disk budget, and training pauses. So every node
-tracks when it last heard of a sealer, how long a seal has been due, and how fast the tail grows. It also runs `audit`,
-which finds bans and removals that have not had their full effect.
+tracks when it last heard of a sealer, how long a seal has been due, and how fast the tail grows. It also finds the
+bans and removals that have not had their full effect.
 
 In a large swarm, a node rarely talks to a sealer. A new manifest or a new update of a sealer therefore counts as a sign
 of life too. Only after some minutes without any does the node *greet* the sealers, by sending them a first message.
@@ -16,8 +16,8 @@ from itertools import islice
 from msgspec.structs import replace
 
 from spikemesh.errors import BlobMissing, StoreCorrupt
-from spikemesh.run.monitor.audit import audit
-from spikemesh.run.monitor.statistics import AuditFinding, SealerContact, SealingStatistics
+from spikemesh.run.monitor.statistics import SealerContact, SealingStatistics, UnmetDecision
+from spikemesh.run.monitor.unmet_decisions import find_unmet_decisions
 from spikemesh.swarm.crdt import RecordSet, derive_aggregate_key
 from spikemesh.swarm.crdt.manifest import LOWEST_RANK
 from spikemesh.swarm.node import Node
@@ -48,8 +48,8 @@ class SealingMonitor:
         self._num_unanswered = 0
         self._due_since_s = now_s  # Since when the tail has been large enough to be sealed.
         self._pending_since_s = now_s  # Since when a removal by the admin has been waiting for its manifest.
-        self._audited: tuple[bytes, bytes] | None = None
-        self._findings: tuple[AuditFinding, ...] = ()
+        self._checked: tuple[bytes, bytes] | None = None
+        self._findings: tuple[UnmetDecision, ...] = ()
         self._unchecked_signer = b""
         self._unchecked_rank = LOWEST_RANK
         self._unchecked_since_s = now_s
@@ -136,12 +136,12 @@ class SealingMonitor:
         if not has_started or records.roster.highest_reset <= records.manifest.body.reset:
             self._pending_since_s = now_s
 
-        # Audit again only if the decisions or the manifest have changed.
+        # Check again only if the decisions or the manifest have changed.
         version = (records.roster.digest, records.manifest.signed.id)
-        if version != self._audited and has_started:
-            self._audited = version
+        if version != self._checked and has_started:
+            self._checked = version
             with contextlib.suppress(BlobMissing, StoreCorrupt):  # `Housekeeping` reports the lost file.
-                self._findings = tuple(islice(audit(records), MAX_FINDINGS))
+                self._findings = tuple(islice(find_unmet_decisions(records), MAX_FINDINGS))
 
     def statistics(self) -> SealingStatistics:
         self._update()

@@ -205,8 +205,8 @@ class SealerContact(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it is unreachable because it uses another minor version of spikemesh."""
 
 
-class AuditFinding(msgspec.Struct, frozen=True, kw_only=True):
-    """A decision of the admin that has not had its full effect, as found by `audit`. Keys and ids are in hex.
+class UnmetDecision(msgspec.Struct, frozen=True, kw_only=True):
+    """A decision of the admin that has not had its full effect. Keys and ids are in hex.
 
     The values of `finding` are:
         reset_pending: The admin has signed a history reset of this `kind`, but no manifest on it has arrived.
@@ -242,7 +242,7 @@ class SealingStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """Whether this node is downloading a newer manifest."""
     budget_left_s: float | None = None
     """The estimated time until the disk budget is full, if nobody seals. None if the tail has not grown."""
-    findings: tuple[AuditFinding, ...] = ()
+    findings: tuple[UnmetDecision, ...] = ()
     reset_pending_s: float = 0.0
     """For how long this node has known of a higher history reset than that of its manifest."""
     wrong_sum_signer: str = ""

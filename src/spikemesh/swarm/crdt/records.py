@@ -108,8 +108,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             that they expect, which no other node knows. Only a run with default rounds has this field.
         num_fragments: The number of parts of the model that guests send, and aggregators publish, one after the other
             in each round. It is 1 in a private run.
-        max_audited_tokens: The most tokens in one update of a guest whose reading an aggregator can check. Only a
-            public run that assigns each key its text has this field. Any other takes only invited guests.
+        max_audited_tokens: Unused. The signed genesis of a run from before version 4 can have it.
         model: The model configuration.
         model_files: Further data of the model, such as its tokenizer. It is never code.
         reference_losses: What the founder's code for the model has computed on fixed inputs.
@@ -184,16 +183,14 @@ class AggregateEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True,
         seq: The sequence number of the guest's newest update that the aggregator has judged.
         round: The round that produced that update.
         num_updates: For how many updates the entry credits the guest, however many of their fragments have arrived.
-            If it is 0, the entry only reports that the guest has lost its proven tokens.
+            If it is 0, the entry only reports that the guest is no longer established.
         num_tokens: The number of tokens that those updates count for, which may be fewer than the guest claims.
         name: The guest's display name, cut to 32 bytes of UTF-8. It is untrusted text.
         reputation: A moving average of the scores of the guest's updates. It is near 0 for noise.
-        is_established: Whether the guest has passed an audit, and has not failed two in a row since.
+        is_established: Whether an update of the guest has been used, and none has failed screening since.
         size: The norm of the update, over that which its tokens lead one to expect at the same learning rate.
         weight: The factor from 0 to 1 by which the aggregator has clipped the update.
-        proven_tokens: The estimated tokens in all fragments of the guest since it last failed an audit.
-        speed: The most tokens in one of those fragments that has passed an audit.
-        step: The guest has claimed the text of all its steps before this one, in every fragment.
+        proven_tokens: Unused, like `speed` and `step`. Signed aggregates from before version 4 have values here.
     """
 
     key: bytes
@@ -260,8 +257,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         version_vector: For each other worker, the sequence number of the newest update that the signer had received, as
             encoded by `branches.encode_version_vector`. An update without one is on no branch.
         num_tokens: Number of tokens that the round trained on. They count toward the run's budget.
-        step: The number of optimizer steps that the worker had taken in all. Faster workers may wait for it, and
-            in an audited run it says which text a guest has read.
+        step: The number of optimizer steps that the worker had taken in all. Faster workers may wait for it.
         time_s: Unix time of signing, by the signer's clock.
         name: The display name of the node that trained the update. It is untrusted text.
         loss_change: The held-out loss with this update minus the loss without it, as measured by the signer.

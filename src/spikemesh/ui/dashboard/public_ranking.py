@@ -62,7 +62,6 @@ def describe_ranking(folder: RunFolder, records: RecordSet, now_s: float) -> Sta
         "earlier_workers": [Row(worker.name, worker.key[:SHOWN_KEY_DIGITS], worker.num_tokens) for worker in earlier],
         "num_workers": len(workers) + len(earlier) + num_earlier_others,
         "day_start_s": counts[0].time_s if counts else now_s,
-        "is_audited": records.roster.genesis.is_audited,
         "max_name_chars": MAX_NAME_CHARS,
     }
 

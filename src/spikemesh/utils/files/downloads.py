@@ -18,4 +18,4 @@ class ByteCounter:
 
 
 DATASET_DOWNLOADS = ByteCounter()
-"""Training, scoring and audits each open their datasets themselves, so one counter for the process misses none."""
+"""Training, scoring and screening each open their datasets themselves, so one counter for the process misses none."""

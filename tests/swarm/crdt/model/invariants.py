@@ -11,8 +11,8 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from functools import cached_property
 
-from spikemesh.run.monitor.audit import audit
-from spikemesh.run.monitor.statistics import AuditFinding
+from spikemesh.run.monitor.statistics import UnmetDecision
+from spikemesh.run.monitor.unmet_decisions import find_unmet_decisions
 from spikemesh.swarm.crdt import Proof
 from spikemesh.swarm.crdt.moderation import MAX_SAMPLED
 from tests.swarm.crdt.builders import GENESIS
@@ -60,8 +60,8 @@ class Change:
         return [self.works[record_id] for record_id in self.folder.records.unsealed]
 
     @cached_property
-    def findings(self) -> list[AuditFinding]:
-        return list(audit(self.folder.records))
+    def findings(self) -> list[UnmetDecision]:
+        return list(find_unmet_decisions(self.folder.records))
 
     @property
     def is_reset_pending(self) -> bool:

@@ -7,7 +7,7 @@ from unittest.mock import ANY, patch
 
 from msgspec.structs import replace
 
-from spikemesh.run.monitor import audit
+from spikemesh.run.monitor import unmet_decisions
 from spikemesh.swarm.crdt import (
     Decision,
     Manifest,
@@ -144,8 +144,12 @@ MUTATIONS = {
     "an update that is listed twice counts twice": patch.object(Manifest, "iter_changed", _yield_each_listing),
     "a reset may build on a wrong sum": patch.object(admin, "check_reset", lambda *args, force: None),
     "any restore ends the report of a wrong sum": patch.object(Roster, "may_build_on", lambda *_: False),
-    "a lost retraction is not reported": patch.object(audit, "_find_lost_removals", _find_nothing),
-    "a lost removal of a sealer is not reported": patch.object(audit, "_find_remaining_sealers", _find_nothing),
-    "an update sealed after a ban is not reported": patch.object(audit, "_find_late_updates", _find_nothing),
-    "an aggregate sealed after a ban is not reported": patch.object(audit, "_find_late_aggregates", _find_nothing),
+    "a lost retraction is not reported": patch.object(unmet_decisions, "_find_lost_removals", _find_nothing),
+    "a lost removal of a sealer is not reported": patch.object(
+        unmet_decisions, "_find_remaining_sealers", _find_nothing
+    ),
+    "an update sealed after a ban is not reported": patch.object(unmet_decisions, "_find_late_updates", _find_nothing),
+    "an aggregate sealed after a ban is not reported": patch.object(
+        unmet_decisions, "_find_late_aggregates", _find_nothing
+    ),
 }

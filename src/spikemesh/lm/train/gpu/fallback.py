@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -18,7 +18,6 @@ import numpy as np
 import torch
 
 from spikemesh.errors import GpuLost, InsufficientMemory
-from spikemesh.lm.assigned.text import Window
 from spikemesh.lm.train.failures import explain_out_of_memory
 from spikemesh.lm.train.gpu import room
 from spikemesh.lm.train.gpu.arrays import GpuArrays
@@ -95,23 +94,6 @@ class FallbackScreener:
 
     def compare_losses(self, thetas: Sequence[Vector]) -> list[Losses]:
         return self._call(lambda screener: screener.compare_losses(thetas))
-
-    def score_windows(
-        self, theta: Vector, direction: Mapping[int, Floats], pairs: Sequence[tuple[Window, Window]]
-    ) -> Iterator[tuple[float, float]]:
-        # An audit stops as soon as it is sure, so each pair is a call of its own.
-        scorer: Screener | None = None
-        scores: Iterator[tuple[float, float]] = iter(())
-
-        def score_next(screener: Screener) -> tuple[float, float]:
-            nonlocal scorer, scores
-            if screener is not scorer:
-                scorer = screener
-                scores = screener.score_windows(theta, direction, pairs[num_scored:])
-            return next(scores)
-
-        for num_scored in range(len(pairs)):  # noqa: B007 - `score_next` reads it
-            yield self._call(score_next)
 
     def calculate(self, function: Callable[[Arrays], Result]) -> Result:
         """Call a function without side effects on the GPU's arrays, or else on NumPy's. It must not return None."""

@@ -50,10 +50,6 @@ if TYPE_CHECKING:
     from spikemesh.models.new_run import Inheritance, RunRequest
 
 NO_DATA_NOTE = "the run has no --data, so its workers train on the source code of Python's standard library"
-SAME_PYTHON_NOTE = (
-    "audits compare that text byte by byte, so EACH VOLUNTEER NEEDS THE SAME BUILD OF PYTHON as this computer. For "
-    "volunteers elsewhere, create the run with --data"
-)
 
 
 def init(
@@ -348,17 +344,13 @@ def _print_rounds(run: RunFolder) -> None:
 
 
 def _print_public_steps(run: RunFolder, site_path: Path) -> None:
-    from spikemesh.lm.assigned.setup import advise_on_audits
     from spikemesh.lm.dataset import STANDARD_LIBRARY, list_guest_options, read_run_dataset
-    from spikemesh.lm.presets import read_preset
 
     saved = run.read_config()
     genesis = run.read_genesis()
     dataset = read_run_dataset(genesis)
     if dataset.source == STANDARD_LIBRARY:
         print(NO_DATA_NOTE)
-        if genesis.is_audited:
-            print(SAME_PYTHON_NOTE)
     elif dataset.source is None:
         command = f"spikemesh admin steer {quote_path(run.path)} --data hf:OWNER/NAME"
         print(f"the run shares no dataset, so EACH VOLUNTEER MUST BRING TEXT. To share one: {command}")
@@ -366,7 +358,6 @@ def _print_public_steps(run: RunFolder, site_path: Path) -> None:
         print_line(f"to read the dataset, volunteers must join with {' '.join(options)}")
     if not genesis.is_audited:
         print("nothing can check that guests really train, so THE RUN TAKES ONLY GUESTS THAT YOU INVITE")
-        print(f"to let anybody join, create it anew. {advise_on_audits(read_preset(genesis))}")
     if saved.eval_data:
         print_line(f"your node will screen guests' updates on {saved.eval_data}")
     data_option = "" if saved.eval_data or saved.data or dataset.name else " --eval-data PATH"

@@ -141,8 +141,6 @@ def plan(
     from spikemesh.models.spiking.size import estimate_spiking_size
     from spikemesh.run.config.link import HOME_LINK, check_monthly_gb, parse_link
     from spikemesh.ui.cli.render.public_plan import (
-        can_audit,
-        iter_admission_rows,
         iter_aggregator_rows,
         iter_capacity_rows,
         iter_public_advice,
@@ -200,7 +198,6 @@ def plan(
         tokens_per_s=tokens_per_s,
         restore_gb=NodeConfig().restore_gb,
         is_public=public,
-        can_audit_dataset=not public or corpus is None or can_audit(configs, corpus),
         num_aggregators=aggregators or 1,
         link=aggregator_link,
     )
@@ -218,7 +215,6 @@ def plan(
     print(f"{name}: {size}, {format_count(workers, 'guest' if public else 'worker')} at {mbit:g} Mbit/s")
     public_sections = {}
     if public:
-        public_sections["Guests"] = iter_admission_rows(configs, result, corpus)
         public_sections["Rounds"] = iter_round_rows(configs, result)
         public_sections["Capacity"] = iter_capacity_rows(configs, result)
         public_sections["Each aggregator"] = iter_aggregator_rows(result)

@@ -7,10 +7,6 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from spikemesh.lm.assigned.setup import advise_on_audits, find_max_audited_tokens
-from spikemesh.lm.data import Corpus
-from spikemesh.lm.dataset import decode_run_dataset
-from spikemesh.lm.dataset_setup import make_run_dataset
 from spikemesh.lm.plan.aggregator import RELAYED_SHARE, NoSlots
 from spikemesh.lm.plan.default_round import list_min_rounds_s
 from spikemesh.lm.plan.planner import RunPlan, plan_run
@@ -28,22 +24,6 @@ ROUND_LENGTHS_S = (5, 10, 30, 60, 120, 300, 600, 1200, 1800, 3600, 7200)
 """The lengths that a plan may suggest."""
 
 
-def can_audit(preset: Preset, corpus: Corpus) -> bool:
-    """Return whether a run on this dataset would be audited. This downloads a few of its pieces."""
-    return find_max_audited_tokens(preset, decode_run_dataset(make_run_dataset(corpus).description)) > 0
-
-
-def iter_admission_rows(preset: Preset, plan: RunPlan, corpus: Corpus | None) -> Iterator[tuple[str, str]]:
-    """Say whether a run on this dataset is audited. `init` has the last word, because only it has the tokenizer."""
-    if corpus is None:
-        yield "who can join", "anybody if the dataset can be audited, and otherwise only invited guests. Pass --data"
-    elif plan.audit is not None:
-        yield "who can join", "anybody, if `init` confirms that this dataset can be audited"
-    else:
-        yield "who can join", "only guests that you invite, because such a run cannot be audited"
-        yield "", advise_on_audits(preset)
-
-
 def iter_round_rows(preset: Preset, plan: RunPlan) -> Iterator[tuple[str, str]]:
     """Say what sets the length of a round, and how late the guests' work comes back."""
     aggregator = plan.aggregator
@@ -56,7 +36,7 @@ def iter_round_rows(preset: Preset, plan: RunPlan) -> Iterator[tuple[str, str]]:
         yield "length", f"{length}. The default is the longest of these times:"
         affordable_s = compute_affordable_round_s(preset.family.num_parameters, aggregator.num_aggregators)
         num_guests = plan.scenario.num_workers + plan.num_waiting
-        min_rounds_s = list_min_rounds_s(preset, plan.scenario.link, num_guests, plan.audit)
+        min_rounds_s = list_min_rounds_s(preset, plan.scenario.link, num_guests)
         for name, round_s in {"guests' monthly traffic": affordable_s, **min_rounds_s}.items():
             yield "", f"{format_duration(round_s)} for the {name}"
     yield "delay", f"{delay.total_s / plan.timing.round_s:.2f} rounds, until a guest's work comes back in an aggregate"
@@ -123,16 +103,9 @@ def iter_aggregator_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     guests = format_count(aggregator.cohort_updates, "guest")
     yield "aggregates", f"{format_bytes(aggregator.aggregate_bytes)} per round, from {guests}"
     yield "compute", f"{aggregator.time_share:.0%} of its time, with one core and a worker's device"
-    if plan.audit is not None:
-        yield "  audits", f"{aggregator.num_audits:.2g} per round, which take {format_duration(aggregator.audits_s)}"
     down = format_bytes(round(86_400 * aggregator.download_bytes_per_s))
     up = format_bytes(round(86_400 * aggregator.upload_bytes_per_s))
     yield "traffic per day", f"{down} down, {up} up"
-    if plan.audit is not None and plan.scenario.dataset is None:
-        yield "  audits", "not included, because they download from the dataset. Pass --data or --data-gb"
-    elif plan.audit is not None:
-        audits = format_bytes(round(86_400 * aggregator.audits_bytes_per_s))
-        yield "  audits", f"{audits} of that download, at {format_bytes(plan.audit.download_bytes)} of the dataset each"
     monthly_bytes = MONTH_S * (aggregator.download_bytes_per_s + aggregator.upload_bytes_per_s) + GOSSIP_BYTES_PER_MONTH
     yield "traffic per month", f"{format_bytes(monthly_bytes)} in both directions together, without newcomers"
     yield "use of its limits", ", ".join(f"{name} {load:.0%}" for name, load in aggregator.loads.items())

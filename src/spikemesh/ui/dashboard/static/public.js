@@ -254,8 +254,7 @@ function showRanking() {
   const { workers, earlier_workers: earlierWorkers } = ranking;
   const numUnlisted = ranking.num_workers - workers.length - earlierWorkers.length;
   const unlisted = numUnlisted ? ` ${whole.format(numUnlisted)} more are not listed.` : "";
-  const proof = ranking.is_audited ? "The run checks this work." : "Volunteers report their own tokens.";
-  const note = `Tokens count the text that a computer has trained on. ${proof} Newcomers appear after some useful work.`;
+  const note = "Tokens count the text that a computer says it has trained on. Newcomers appear after some useful work.";
   const periods = [
     ["All time", rankBy(workers, 2), note + unlisted],
     ["Last day", rankBy(workers, 3), `Counted since ${dateTime.format(1000 * ranking.day_start_s)}. ${note}`],

@@ -208,7 +208,7 @@ def members(
     from its updates, and it chooses them itself, so identify a person by their invite.
 
     A guest appears once an aggregator has used one of its updates. Its reputation is near 0 if its updates are noise.
-    It is established while it passes its audits. Both are as of the last aggregate that lists the guest. On an
+    It is established while its updates pass screening. Both are as of the last aggregate that lists the guest. On an
     aggregator, `spikemesh status` shows the current reputation of those whom it screens out.
     """
     run = RunFolder.open_existing(folder)

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spikemesh.errors import ModerationError
-from spikemesh.run.monitor.audit import audit
-from spikemesh.run.monitor.statistics import AuditFinding
+from spikemesh.run.monitor.statistics import UnmetDecision
+from spikemesh.run.monitor.unmet_decisions import find_unmet_decisions
 from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.moderation import Action, AddSealer, BanInvite, BanKey, RemoveSealer, Retract, Rollback
 from tests.swarm.crdt.builders import ADA, BO, CY, FOUNDER, START, Seal, Step, apply, make_record, merge
@@ -29,8 +29,8 @@ def make_rival_removals() -> tuple[RecordSet, RecordSet]:
 def test_reset_is_pending_until_a_manifest_on_it_arrives() -> None:
     admin = apply(RUN, Rollback(UPDATES[1].id))
     waiting = RUN.with_decisions(admin.roster.signed)
-    assert list(audit(waiting)) == [AuditFinding(finding="reset_pending", kind="rollback")]
-    assert not list(audit(merge(waiting, admin)))
+    assert list(find_unmet_decisions(waiting)) == [UnmetDecision(finding="reset_pending", kind="rollback")]
+    assert not list(find_unmet_decisions(merge(waiting, admin)))
 
 
 @pytest.mark.parametrize(
@@ -38,21 +38,23 @@ def test_reset_is_pending_until_a_manifest_on_it_arrives() -> None:
 )
 def test_lost_removal_is_reported_until_it_is_repeated(action: Action, kind: str) -> None:
     records = merge(apply(RUN, action), apply(RUN, RemoveSealer(ADA)))
-    assert list(audit(records)) == [AuditFinding(finding="removal_lost", kind=kind, update=UPDATES[1].id.hex())]
-    assert not list(audit(apply(records, action)))
+    assert list(find_unmet_decisions(records)) == [
+        UnmetDecision(finding="removal_lost", kind=kind, update=UPDATES[1].id.hex())
+    ]
+    assert not list(find_unmet_decisions(apply(records, action)))
 
 
 def test_lost_removal_of_a_sealer_is_reported_until_it_is_repeated() -> None:
     removal, rival = make_rival_removals()
     records = merge(removal, apply(rival, make_record(BO), Seal(FOUNDER)))
-    assert list(audit(records)) == [AuditFinding(finding="sealer_not_removed", key=ADA.hex())]
-    assert not list(audit(apply(records, RemoveSealer(ADA))))
+    assert list(find_unmet_decisions(records)) == [UnmetDecision(finding="sealer_not_removed", key=ADA.hex())]
+    assert not list(find_unmet_decisions(apply(records, RemoveSealer(ADA))))
 
 
 def test_sealer_that_was_banned_from_old_state_is_reported_until_it_is_removed() -> None:
     records = merge(RUN, apply(START, BanKey(ADA)))
-    assert list(audit(records)) == [AuditFinding(finding="sealer_not_removed", key=ADA.hex())]
-    assert not list(audit(apply(records, RemoveSealer(ADA))))
+    assert list(find_unmet_decisions(records)) == [UnmetDecision(finding="sealer_not_removed", key=ADA.hex())]
+    assert not list(find_unmet_decisions(apply(records, RemoveSealer(ADA))))
 
 
 def test_node_that_gives_up_a_void_manifest_for_a_lower_reset_reports_that() -> None:
@@ -60,7 +62,7 @@ def test_node_that_gives_up_a_void_manifest_for_a_lower_reset_reports_that() -> 
     removal, rival = make_rival_removals()
     records = merge(rival, removal)
     assert records.manifest is removal.manifest
-    assert list(audit(records)) == [AuditFinding(finding="reset_pending", kind="retraction")]
+    assert list(find_unmet_decisions(records)) == [UnmetDecision(finding="reset_pending", kind="retraction")]
 
 
 @pytest.mark.parametrize("ban", [BanKey(WORKER), BanInvite("default")])
@@ -68,8 +70,10 @@ def test_node_that_gives_up_a_void_manifest_for_a_lower_reset_reports_that() -> 
 def test_update_sealed_after_a_ban_is_reported_until_it_is_retracted(ban: Action, seq: int) -> None:
     late = make_record(WORKER, seq)
     records = merge(apply(RUN, ban), apply(RUN, late, Seal(ADA)))
-    assert list(audit(records)) == [AuditFinding(finding="sealed_after_ban", key=WORKER.hex(), update=late.id.hex())]
-    assert not list(audit(apply(records, Retract((late.id,)))))
+    assert list(find_unmet_decisions(records)) == [
+        UnmetDecision(finding="sealed_after_ban", key=WORKER.hex(), update=late.id.hex())
+    ]
+    assert not list(find_unmet_decisions(apply(records, Retract((late.id,)))))
 
 
 STEPS = [
@@ -94,4 +98,4 @@ def test_nothing_is_reported_without_a_race(steps: list[Step]) -> None:
             records = apply(records, step)
         except ModerationError:
             continue
-        assert not list(audit(records))
+        assert not list(find_unmet_decisions(records))

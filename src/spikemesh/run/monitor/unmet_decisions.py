@@ -5,24 +5,24 @@ with the admin key may each sign a history reset. Only the higher of two such ri
 the admin must act again.
 
 Each finding follows from the node's manifest and its roster. Every node therefore reports it, and stops once the admin
-has acted. `SealingMonitor` calls `audit`, and `health.py` words the warnings.
+has acted. `SealingMonitor` calls `find_unmet_decisions`, and `health.py` words the warnings.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from spikemesh.run.monitor.statistics import AuditFinding
+from spikemesh.run.monitor.statistics import UnmetDecision
 from spikemesh.swarm.crdt import DecisionBody, RecordSet
 from spikemesh.swarm.crdt.tallies import Tally
 
 
-def audit(records: RecordSet) -> Iterator[AuditFinding]:
+def find_unmet_decisions(records: RecordSet) -> Iterator[UnmetDecision]:
     """Yield all findings. This does not read the history."""
     roster = records.roster
     # Until the manifest on the highest reset arrives, it is too early to say which removals have taken effect.
     if roster.highest_reset > records.manifest.body.reset:
-        yield AuditFinding(finding="reset_pending", kind=roster.resets[roster.highest_reset].kind)
+        yield UnmetDecision(finding="reset_pending", kind=roster.resets[roster.highest_reset].kind)
     else:
         yield from _find_lost_removals(records)
         yield from _find_remaining_sealers(records)
@@ -30,7 +30,7 @@ def audit(records: RecordSet) -> Iterator[AuditFinding]:
     yield from _find_late_aggregates(records)
 
 
-def _find_lost_removals(records: RecordSet) -> Iterator[AuditFinding]:
+def _find_lost_removals(records: RecordSet) -> Iterator[UnmetDecision]:
     """Yield the resets that have lost to a rival. Each lists a sample of the updates that it meant to remove."""
     roster = records.roster
     # A reset that the current one does not descend from has lost. That matters only if what it removed still counts.
@@ -40,19 +40,19 @@ def _find_lost_removals(records: RecordSet) -> Iterator[AuditFinding]:
             continue
         counting = next(filter(records.is_visible, reset.removed_sample), None)
         if counting is not None:
-            yield AuditFinding(finding="removal_lost", kind=reset.kind, update=counting.hex())
+            yield UnmetDecision(finding="removal_lost", kind=reset.kind, update=counting.hex())
 
 
-def _find_remaining_sealers(records: RecordSet) -> Iterator[AuditFinding]:
+def _find_remaining_sealers(records: RecordSet) -> Iterator[UnmetDecision]:
     """Yield the sealers that some decision has banned or removed, but that the current reset does not list."""
     roster = records.roster
     unwanted = roster.named_sealers - roster.sealers
     removed = roster.resets[records.manifest.body.reset].removed_sealers
     for key in sorted(unwanted.difference(removed)):
-        yield AuditFinding(finding="sealer_not_removed", key=key.hex())
+        yield UnmetDecision(finding="sealer_not_removed", key=key.hex())
 
 
-def _find_late_updates(records: RecordSet) -> Iterator[AuditFinding]:
+def _find_late_updates(records: RecordSet) -> Iterator[UnmetDecision]:
     """Yield the excluded workers whose last sealed update the admin had not seen when it excluded them."""
     roster = records.roster
     bans = [body for body in roster.iter_bodies() if body.banned or body.revocations]
@@ -68,11 +68,11 @@ def _find_late_updates(records: RecordSet) -> Iterator[AuditFinding]:
             # A sealer needs no invite, so only a ban of its key excludes it, and not the revocation of its invite.
             is_excluded = key in ban.banned if key in roster.named_sealers else ban.excludes(update)
             if is_excluded:
-                yield AuditFinding(finding="sealed_after_ban", key=key.hex(), update=tally.last_id.hex())
+                yield UnmetDecision(finding="sealed_after_ban", key=key.hex(), update=tally.last_id.hex())
                 break
 
 
-def _find_late_aggregates(records: RecordSet) -> Iterator[AuditFinding]:
+def _find_late_aggregates(records: RecordSet) -> Iterator[UnmetDecision]:
     """Yield the banned guests whose last sealed aggregate the admin had not seen, because it counts despite the ban."""
     roster = records.roster
     for key in sorted(roster.banned):
@@ -80,7 +80,7 @@ def _find_late_aggregates(records: RecordSet) -> Iterator[AuditFinding]:
         if tally is None or not tally.num_records or key not in tally.latest.counts:
             continue
         if not all(_has_seen(ban, tally) for ban in roster.iter_bodies() if key in ban.banned):
-            yield AuditFinding(finding="sealed_after_ban", key=key.hex(), update=tally.last_id.hex())
+            yield UnmetDecision(finding="sealed_after_ban", key=key.hex(), update=tally.last_id.hex())
 
 
 def _has_seen(ban: DecisionBody, tally: Tally) -> bool:
