@@ -23,7 +23,7 @@ from spikemesh.lm.train.gpu import room
 from spikemesh.lm.train.gpu.arrays import GpuArrays
 from spikemesh.lm.train.gpu.faults import explain_lost_gpu
 from spikemesh.lm.train.memory import USABLE_FRACTION
-from spikemesh.lm.train.screening import Floats, Losses, Screener
+from spikemesh.lm.train.screening import Losses, Screener
 from spikemesh.notices import Code, Notice
 from spikemesh.run.gpu_claims import write_claim
 from spikemesh.utils.coordinates import Vector
