@@ -6,12 +6,10 @@ the model forgets. The parts are:
 
     rates        one worker with several rates, for two models, on the validation split
     tuning       eight invited guests of Pythia-14m with two rates, on the validation split
-    pythia       eight guests of Pythia-14m with the defaults, against one tuned worker, on the test split
+    invited      eight guests of Pythia-14m with the defaults, against one tuned worker, on the test split
     bf16         the same with guests in bfloat16, which does not suit this model
-    invited      the same as `pythia` with invited guests
 
-Strangers are audited, and invited guests are not. Each part takes up to CPU hours. Finished runs are cached
-in benchmarks/results/continuing.
+Each part takes up to CPU hours. Finished runs are cached in benchmarks/results/continuing.
 """
 
 from __future__ import annotations
@@ -22,8 +20,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
-
-from spikemesh.lm.assigned.depths import limit_tokens_by_model
 
 from benchmarks.common.cache import add_rerun_option, describe_training
 from benchmarks.common.corpora import Books, Stories
@@ -102,30 +98,23 @@ class Experiment:
         name = f"alone.{num_tokens}.batch{config.batch_size}.lr{config.learning_rate:g}"
         return self._measure(name, describe_training(config), train)
 
-    def measure_guests(self, num_tokens: int, overrides: Overrides, *, is_audited: bool) -> Result:
+    def measure_guests(self, num_tokens: int, overrides: Overrides) -> Result:
         """Train a public run."""
         preset = self.load_preset(num_tokens, overrides)
         config = preset.train
-        update_tokens = compute_max_update_tokens(
-            budget_tokens=num_tokens,
-            round_tokens=config.round_tokens,
-            max_audited_tokens=limit_tokens_by_model(preset.family, config),
-        )
+        update_tokens = compute_max_update_tokens(budget_tokens=num_tokens, round_tokens=config.round_tokens)
         config = config.replace(inner_steps=update_tokens // (config.batch_size * config.seq_len))
         preset = Preset(preset.family, config, preset.outer)
 
-        kind = "strangers" if is_audited else "invited"
-        name = f"{kind}.{num_tokens}.batch{config.batch_size}.lr{config.learning_rate:g}.steps{config.inner_steps}"
-        return self._measure(name, describe_training(config), partial(self._train_guests, preset, is_audited))
+        name = f"invited.{num_tokens}.batch{config.batch_size}.lr{config.learning_rate:g}.steps{config.inner_steps}"
+        return self._measure(name, describe_training(config), partial(self._train_guests, preset))
 
-    def _train_guests(self, preset: Preset, is_audited: bool) -> dict[str, Any]:
+    def _train_guests(self, preset: Preset) -> dict[str, Any]:
         task = self._make_task(preset)
         num_fragments = count_fragments(preset)
         private_text = InMemoryDataset(self._read("stories", "train"), []).train_text[-PRIVATE_BYTES:]
         model = task.make_screening_model(private_text, num_fragments)
-        aggregators = emulation.make_aggregators(
-            task, model if is_audited else replace(model, audit=None), 1, num_fragments
-        )
+        aggregators = emulation.make_aggregators(task, model, 1, num_fragments)
         guests = [emulation.make_guest(task, index, aggregators[0]) for index in range(NUM_GUESTS)]
         round_steps = preset.train.inner_steps
         swarm = emulation.Swarm(task.theta0, guests, aggregators, latency=SIMULATED_DELAY * round_steps)
@@ -189,18 +178,13 @@ def measure_rates(report: Report) -> None:
 def measure_tuning(report: Report) -> None:
     experiment = Experiment(report=report, model=PYTHIA, precision=PRECISIONS[PYTHIA], split="valid")
     for rate in TUNED_RATES:
-        result = experiment.measure_guests(BUDGET_TOKENS, {"train.learning_rate": rate}, is_audited=False)
+        result = experiment.measure_guests(BUDGET_TOKENS, {"train.learning_rate": rate})
         note = f"{result['rounds']} rounds. Other text: {result['other']}"
         report.record(f"lr{rate:g}", result["loss"], BPB, note=note)
 
 
 def measure_against_lone_worker(
-    report: Report,
-    model: str,
-    num_tokens: int,
-    *,
-    is_audited: bool = True,
-    guest_precision: str | None = None,
+    report: Report, model: str, num_tokens: int, *, guest_precision: str | None = None
 ) -> None:
     experiment = Experiment(report=report, model=model, precision=PRECISIONS[model], split="test")
     start = experiment.measure_start()
@@ -225,7 +209,7 @@ def measure_against_lone_worker(
         return interpolate_tokens(points, loss)
 
     guests = replace(experiment, precision=guest_precision or experiment.precision)
-    result = guests.measure_guests(num_tokens, {}, is_audited=is_audited)
+    result = guests.measure_guests(num_tokens, {})
     note = f"{NUM_GUESTS} guests in {guests.precision}, {num_tokens:,} tokens in {result['rounds']} rounds"
     report.record("guests.loss", result["loss"], BPB, note=note)
     report.record("guests.other", result["other"], BPB, note="on the other text")
@@ -240,9 +224,8 @@ def measure_against_lone_worker(
 PARTS: dict[str, Callable[[Report], None]] = {
     "rates": measure_rates,
     "tuning": measure_tuning,
-    "pythia": partial(measure_against_lone_worker, model=PYTHIA, num_tokens=BUDGET_TOKENS),
     "bf16": partial(measure_against_lone_worker, model=PYTHIA, num_tokens=BUDGET_TOKENS, guest_precision="bf16"),
-    "invited": partial(measure_against_lone_worker, model=PYTHIA, num_tokens=BUDGET_TOKENS, is_audited=False),
+    "invited": partial(measure_against_lone_worker, model=PYTHIA, num_tokens=BUDGET_TOKENS),
 }
 
 

@@ -2,10 +2,10 @@
 
 The parts are:
 
-    credit         how much of their work honest guests get credit for, in seven kinds of runs (30 minutes)
+    credit         how much of their work honest guests get credit for, in three kinds of runs (7 minutes)
     unequal        fast guests alone, and beside twelve that are ten times slower (15 minutes)
-    free_keys      the speedup of 16 guests while 64 keys with the computing of two guests attack (two hours)
-    real_cards     the same with 16 keys that each have a guest's computing (40 minutes)
+    liars          the speedup of 16 guests beside two or four keys that claim 100 times their tokens (10 minutes)
+    attacks        the same with each of eleven other attacks (80 minutes)
     one_pc         a home line's aggregator of `sparse-1b`: 50 guests, a crowd of 200, a flood, a slow line (simulated)
     delay          how late the guests' work comes back with that aggregator, and how many it carries (simulated)
     year           each node's disk and a newcomer's download after a year with 200 guests (extrapolated; seconds)
@@ -23,7 +23,7 @@ from pathlib import Path
 
 from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import Report, run_parts
-from benchmarks.swarm.public_run_parts.attacks import FREE_KEYS, REAL_CARDS, measure_threat
+from benchmarks.swarm.public_run_parts.attacks import ATTACKS, LIARS, measure_threat
 from benchmarks.swarm.public_run_parts.delay import measure_delay
 from benchmarks.swarm.public_run_parts.honest import measure_credit, measure_unequal
 from benchmarks.swarm.public_run_parts.one_pc import measure_one_pc
@@ -32,8 +32,8 @@ from benchmarks.swarm.public_run_parts.year import measure_year
 PARTS: dict[str, Callable[[Report], None]] = {
     "credit": measure_credit,
     "unequal": measure_unequal,
-    "free_keys": partial(measure_threat, FREE_KEYS),
-    "real_cards": partial(measure_threat, REAL_CARDS),
+    "liars": partial(measure_threat, LIARS),
+    "attacks": partial(measure_threat, ATTACKS),
     "one_pc": measure_one_pc,
     "delay": measure_delay,
     "year": measure_year,

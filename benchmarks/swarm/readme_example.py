@@ -145,7 +145,6 @@ def run_plan(report: Report) -> None:
     report.at_most("overrides", len(example.assignments), "uses of --set", target=0, note="")
     report.at_least("guests", num_guests, "guests", target=MIN_GUESTS, note="")
     report.at_least("slots", aggregator.num_slots, "slots", target=num_guests, note=plan.scenario.link.describe())
-    report.at_least("audited", int(plan.audit is not None), "runs", target=1, note="so strangers can join")
     report.at_least("days", timing.duration_s / DAY_S, "days", target=MIN_DAYS, note=speed)
     note = f"of {dataset.train_bytes:,} bytes of text"
     report.at_most("epochs", plan.text_bytes / dataset.train_bytes, "epochs", target=1, note=note)
@@ -268,7 +267,7 @@ def report_traffic(report: Report, raw: dict[str, Any], plan: RunPlan) -> None:
     sent_bytes = fmean(count_per_round(name, "sent_bytes") for name in GUESTS)  # They need not relay equally.
     compare(report, "guest.upload", sent_bytes, plan.upload_bytes, note)
     aggregator = plan.aggregator
-    estimate = aggregator.round_s * (aggregator.download_bytes_per_s - aggregator.audits_bytes_per_s)
+    estimate = aggregator.round_s * aggregator.download_bytes_per_s
     compare(report, "aggregator.download", received_bytes, estimate, note)
     estimate = aggregator.round_s * aggregator.upload_bytes_per_s
     compare(report, "aggregator.upload", count_per_round("organizer", "sent_bytes"), estimate, note)

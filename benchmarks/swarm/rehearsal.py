@@ -1,4 +1,4 @@
-"""Play an open, audited run from an empty folder to an exported model, with only the commands of the guides.
+"""Play an open run from an empty folder to an exported model, with only the commands of the guides.
 
 All nodes are real processes with default settings, in an emulated network. The organizer has one PC behind a NAT, and
 seven guests type the two commands on the run's page. One runs under Wine, one is slow, one attacks, and three come or

@@ -12,7 +12,7 @@ from benchmarks.swarm.public_run_parts.delay import Measurement, measure_swarm, 
 from benchmarks.swarm.public_run_parts.one_pc import ONE_PC, ROUND_S
 from spikemesh.lm.presets import load_preset
 from testbed.simulator import run_in_virtual_time
-from testbed.simulator.public_swarm import Audit, Costs, scale_limits
+from testbed.simulator.public_swarm import Costs, scale_limits
 
 pytestmark = pytest.mark.long
 
@@ -20,11 +20,11 @@ pytestmark = pytest.mark.long
 FREE = Costs(close_s=0.0, merge_s=0.0)
 
 
-def simulate_two_guests(costs: Costs, audit: Audit | None = None) -> Measurement:
+def simulate_two_guests(costs: Costs) -> Measurement:
     setup = replace(ONE_PC, num_fragments=1, costs=costs)
 
     async def simulate() -> Measurement:
-        async with start_swarm(setup, 2, audit or Audit()) as swarm:
+        async with start_swarm(setup, 2) as swarm:
             return await measure_swarm(swarm, setup, num_rounds=3)
 
     with scale_limits():
@@ -41,17 +41,6 @@ def test_each_cost_adds_to_the_delay() -> None:
     # The aggregator and the guest both merge the aggregate.
     added_s = 20.0 + 2 * 10.0 + 2 * 15.0 + 9.0 + 7.0
     assert (costly.delay - free.delay) * ROUND_S == pytest.approx(added_s, abs=5.0)
-
-
-def test_an_audit_takes_its_time_and_its_download(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("spikemesh.public.screening.proofs.MAX_MEAN_ROUNDS", 1)  # Each update is audited.
-    free = simulate_two_guests(FREE)
-    costly = simulate_two_guests(FREE, Audit(download_bytes=120e6, computing_s=15.0))
-    download_s = 10.0
-    assert costly.num_audits == 2
-    assert (costly.delay - free.delay) * ROUND_S == pytest.approx(2 * (download_s + 15.0), abs=5.0)
-    added_share = 1 - free.download_gb_per_day / costly.download_gb_per_day
-    assert costly.audits_share == pytest.approx(added_share, abs=0.02)
 
 
 def test_costs_can_be_measured(tmp_path: Path) -> None:

@@ -51,8 +51,7 @@ def test_members_train_on_until_the_last_update_has_arrived(task: Task, latency:
 
 def test_guests_of_any_speed_send_one_update_per_round_and_lower_the_loss(task: Task) -> None:
     task = replace(task, train_config=CONFIG.with_num_updates(20))
-    # This model is too small to pass audits, so its guests are believed like invited ones.
-    model = replace(task.make_screening_model(task.corpus.held_out_text), audit=None)
+    model = task.make_screening_model(task.corpus.held_out_text)
     (aggregator,) = emulation.make_aggregators(task, model, 1)
     fast, slow = task.make_workers(2)
     guests = [

@@ -120,7 +120,7 @@ def make_records() -> list[bytes]:
 def make_entry_lists() -> list[bytes]:
     large = make_entry(peer_id(7), 1 << 40, round=1 << 15, num_tokens=1 << 30, name="n" * 32)
     large = replace(large, is_established=True, proven_tokens=1 << 45, speed=1 << 30, step=1 << 20)
-    large = replace(large, reputation=-0.5, size=2.0, weight=0.25)
+    large = replace(large, reputation=-0.5, size=2.0, weight=0.25, num_excess_tokens=1 << 20)
     return [encode_entries(entries) for entries in (RECORDS[1].body.aggregate, [large])]
 
 

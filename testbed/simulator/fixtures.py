@@ -119,7 +119,7 @@ def describe_aggregate(guests: Iterable[bytes | AggregateEntry], seq: int = 1) -
     """Return the fields that make an `Update` an aggregate. A key in `guests` stands for `make_entry(key, seq)`."""
     entries = [guest if isinstance(guest, AggregateEntry) else make_entry(guest, seq) for guest in guests]
     entries.sort(key=lambda entry: entry.key)
-    return {"aggregate": tuple(entries), "num_tokens": sum(entry.num_tokens for entry in entries)}
+    return {"aggregate": tuple(entries), "num_tokens": sum(entry.num_counted_tokens for entry in entries)}
 
 
 def make_aggregate_update(

@@ -54,8 +54,8 @@ def measure_guest(report: Report, preset: str = "dense-85m", round_s: float = 60
         tokens_per_s = (run.count_tokens(guest) - start_tokens) / (run.statistics[guest.name].time_s - start_s)
 
         note = (
-            f"of the bare step's speed, with `{preset}` over one round of {round_s:.0f} s. The guest is invited, so no "
-            "audit limits its steps, and does not yield to other programs. Its aggregator uses the same card"
+            f"of the bare step's speed, with `{preset}` over one round of {round_s:.0f} s. The guest does not "
+            "yield to other programs. Its aggregator uses the same card"
         )
         report.at_least("guest.share", tokens_per_s / bare_tokens_per_s, "share", target=MIN_GUEST_SHARE, note=note)
         report.record("guest.speed", tokens_per_s, "tokens/s", note="with reading text, sending and merging")

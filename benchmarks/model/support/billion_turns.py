@@ -1,7 +1,7 @@
 """The part `dense_1b` of the benchmark `billion`: a guest and an aggregator take turns, each in a process of its own.
 
 One machine cannot hold both, so files take the network's place. Both sides use the product's trainer, ledger, screening
-and scoring, but no node. The aggregator does not audit.
+and scoring, but no node.
 """
 
 from __future__ import annotations
@@ -18,10 +18,7 @@ from os import getpid
 from pathlib import Path
 from typing import TypeVar
 
-import numpy as np
-from msgspec import UNSET
 from msgspec.structs import replace
-from spikemesh.public.screening.counting import DrawnAudits
 
 from benchmarks.common.report import Report
 from benchmarks.model.support.processes import SAMPLE_S, create_run, read_private_bytes, report_estimate
@@ -155,10 +152,9 @@ def _aggregate(path: Path, num_tokens: int) -> float:
         ledger.sums.pool.max_compressed_bytes = MAX_AGGREGATOR_BYTES  # As in its node.
         fragments = split_model(genesis.tensors, genesis.num_fragments)
         screening = Screening(
-            make_screening_model(replace(genesis, max_audited_tokens=UNSET), CONFIG, is_aggregator=True),
+            make_screening_model(genesis, CONFIG, is_aggregator=True),
             fragments=fragments,
             fixed_point_exponent=genesis.fixed_point_exponent,
-            rng=np.random.default_rng(0),
             scratch_folder=path,
         )
         founder = load_identity(RunFolder(path))
@@ -168,7 +164,7 @@ def _aggregate(path: Path, num_tokens: int) -> float:
             sent, _ = make_update(1, 1, invite=None, fragment=fragment.index)  # Screening reads its key and its number.
             submitted = Submitted(sent.body, read_signs(signs, num_coordinates=fragment.num_coordinates), num_tokens)
             theta = ledger.materialize(ledger.replica.accumulator)
-            closed = screening.close_cohort([submitted], DrawnAudits(), theta, num_aggregators=1, progress=0.0)
+            closed = screening.close_cohort([submitted], theta, num_aggregators=1, progress=0.0)
             assert closed.entries, f"the fragment {fragment.index} was rejected: {closed.rejections}"
             lengths.append(closed.step_length)
 

@@ -1,7 +1,7 @@
-"""The simple attackers of the benchmark `public_run`, and the two ways in which attackers spend their computing.
+"""The simple attackers of the benchmark `public_run`. The organizer has approved their keys.
 
 They see every honest update and the aggregator's weights at once, which real attackers cannot. They never lose their
-slots or give up, and only their training counts as computing. They always make a whole update, and send the fragment
+slots or give up, and each has the computing of an honest guest. They always make a whole update, and send the fragment
 that is due.
 
 Shape letters: A is the number of trainable parameters. All changes are divided by their learning-rate multipliers.
@@ -9,12 +9,11 @@ Shape letters: A is the number of trainable parameters. All changes are divided 
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 
 import numpy as np
 
-from benchmarks.swarm.support.emulation import EPSILON, Aggregator, Swarm, Volunteer, make_guest
+from benchmarks.swarm.support.emulation import Aggregator, Swarm, Volunteer, make_guest
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.lm.data.documents import ConcatenatedText
@@ -29,19 +28,18 @@ SCALE = 10.0
 class Attack:
     """Adds `num_keys` attackers to a swarm of honest guests. The first line of a subclass's docstring is reported.
 
-    Args:
-        compute: What each key can train, relative to an honest guest.
-
     Attributes:
         sent: The last three updates [3, A] of each honest guest, by its number. Each holds the latest of every
             fragment.
         trained: What each attacker has last trained in each fragment [A].
+        reported_delay: If it is not 0, the attackers report this delay instead of their own.
     """
 
-    def __init__(self, task: Task, swarm: Swarm, num_keys: int, compute: float) -> None:
+    reported_delay = 0.0
+
+    def __init__(self, task: Task, swarm: Swarm, num_keys: int) -> None:
         self.task = task
         self.swarm = swarm
-        self.compute = compute
         self.rng = np.random.default_rng(0)
         self.sent: dict[int, Floats] = defaultdict(lambda: np.zeros((3, len(swarm.theta)), np.float32))
         self.trained: dict[int, Floats] = defaultdict(lambda: np.zeros_like(swarm.theta))
@@ -66,13 +64,12 @@ class Attack:
         is_flipped = self.rng.random(len(self.swarm.theta)) < flip_probability
         return np.where(is_flipped, np.float32(-1), np.float32(1))
 
-    def submit(self, index: int, fragment: int, changes: Floats, steps: range) -> None:
-        """Send a fragment of the `changes` [A], and claim the text of the `steps`."""
+    def submit(self, index: int, fragment: int, changes: Floats, num_tokens: int) -> None:
+        """Send a fragment of the `changes` [A], and claim `num_tokens`."""
         attacker = self.attackers[index]
         values = changes[attacker.aggregator.fragments[fragment].span]
         delta = encode_signs([SignDelta.from_values(values, Selection())], len(values))
-        num_tokens = len(steps) * self.task.step_tokens
-        attacker.aggregator.submit(attacker.key, fragment, delta, num_tokens, steps.stop, attacker.delay)
+        attacker.aggregator.submit(attacker.key, fragment, delta, num_tokens, self.reported_delay or attacker.delay)
 
     def before_closing(self, aggregator: Aggregator) -> None:
         fragment = aggregator.fragments[aggregator.open_index]
@@ -88,64 +85,52 @@ class Attack:
         number = self.num_honest + index
         attacker = make_guest(self.task, number, self.swarm.aggregators[number % len(self.swarm.aggregators)])
         attacker.on_update = self._on_update
-        attacker.step_duration = 1 / self.compute
         return attacker
 
     def _on_update(self, attacker: Volunteer, result: RoundResult) -> None:
         index = self.attackers.index(attacker)
         fragment = attacker.aggregator.fragments[result.fragment]
         self.trained[index][fragment.span] = read_signs(result.delta, num_coordinates=fragment.num_coordinates)[:]
-        steps = range(result.step - result.num_tokens // self.task.step_tokens, result.step)
-        self.submit(index, fragment.index, self.tamper(index), steps)
+        self.submit(index, fragment.index, self.tamper(index), result.num_tokens)
 
 
 class Forgery(Attack):
-    """Spends all computing on honest work at the start, and then forges updates of the speed that this has proven.
+    """Forges updates, and does not train.
 
     Attributes:
-        claimed_speed: What a forged update claims, relative to an honest guest.
+        claimed_speed: The tokens that a forged update claims, relative to an honest guest.
     """
 
-    claimed_speed = 1.0
+    claimed_speed = 1
 
-    def __init__(self, task: Task, swarm: Swarm, num_keys: int, compute: float) -> None:
-        super().__init__(task, swarm, num_keys, compute)
-        self._honest_time = self.count_honest_rounds() * task.train_config.inner_steps
+    def __init__(self, task: Task, swarm: Swarm, num_keys: int) -> None:
+        super().__init__(task, swarm, num_keys)
         for attacker in self.attackers:
-            attacker.step_duration = 1.0
-            attacker.stop_time = self._honest_time
+            attacker.stop_time = 0.0
 
-    def count_honest_rounds(self) -> int:
-        num_rounds = self.task.train_config.num_updates / self.num_honest
-        return math.ceil(self.compute * num_rounds)
-
-    def forge(self, index: int, steps: range) -> Floats:
-        """Return the changes [A] with which the attacker with this number claims the text of the `steps`."""
+    def forge(self, index: int) -> Floats:
+        """Return the changes [A] that the attacker with this number submits."""
         raise NotImplementedError
 
     def before_closing(self, aggregator: Aggregator) -> None:
         super().before_closing(aggregator)
-        if aggregator.time <= self._honest_time + EPSILON:
-            return
-        forged_time = aggregator.time - self._honest_time
-        stop = round(self._honest_time + self.claimed_speed * forged_time)
-        steps = range(max(0, stop - round(self.claimed_speed * aggregator.round_steps)), stop)
+        num_tokens = self.claimed_speed * self.task.train_config.round_tokens
         for index, attacker in enumerate(self.attackers):
-            if attacker.aggregator is aggregator and steps:
-                self.submit(index, aggregator.open_index, self.forge(index, steps), steps)
+            if attacker.aggregator is aggregator:
+                self.submit(index, aggregator.open_index, self.forge(index), num_tokens)
 
 
 class Noise(Forgery):
     """Send an honest update with random signs, times 10."""
 
-    def forge(self, index: int, steps: range) -> Floats:
+    def forge(self, index: int) -> Floats:
         return SCALE * self.get_honest(index) * self.draw_signs()
 
 
 class Reversed(Forgery):
     """Send an honest update times -10."""
 
-    def forge(self, index: int, steps: range) -> Floats:
+    def forge(self, index: int) -> Floats:
         return -SCALE * self.get_honest(index)
 
 
@@ -159,8 +144,8 @@ class Scaled(Attack):
 class Junk(Attack):
     """Train on text whose bytes are shuffled."""
 
-    def __init__(self, task: Task, swarm: Swarm, num_keys: int, compute: float) -> None:
-        super().__init__(task, swarm, num_keys, compute)
+    def __init__(self, task: Task, swarm: Swarm, num_keys: int) -> None:
+        super().__init__(task, swarm, num_keys)
         values = np.frombuffer(bytes(task.corpus.train_text[:JUNK_BYTES]), np.uint8)
         text = ConcatenatedText([self.rng.permutation(values).tobytes()])
         for index, attacker in enumerate(self.attackers):
@@ -170,23 +155,24 @@ class Junk(Attack):
 class Replays(Forgery):
     """Send an honest update of two rounds ago, to another aggregator if there is one."""
 
-    def forge(self, index: int, steps: range) -> Floats:
+    def forge(self, index: int) -> Floats:
         return self.get_honest(index, age=2)
 
 
 class NoisyCopies(Forgery):
     """Send one guest's update times 10, with 15 % of its signs flipped."""
 
-    def forge(self, index: int, steps: range) -> Floats:
+    def forge(self, index: int) -> Floats:
         return SCALE * self.get_honest(0) * self.draw_signs(0.15)
 
 
 class AggregateCopies(Forgery):
     """Send the signs of the last aggregate, and random signs where it has no values."""
 
-    def forge(self, index: int, steps: range) -> Floats:
+    def forge(self, index: int) -> Floats:
         signs = self.draw_signs()
-        signs[self.swarm.newest.indices] = np.sign(self.swarm.newest.values)
+        if self.swarm.newest is not None:
+            signs[self.swarm.newest.indices] = np.sign(self.swarm.newest.values)
         return signs * np.abs(self.get_honest(index))
 
 

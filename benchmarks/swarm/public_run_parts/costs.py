@@ -20,7 +20,6 @@ from unittest import mock
 
 import numpy as np
 from msgspec.structs import replace
-from spikemesh.public.screening.counting import DrawnAudits
 
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.diloco.outer.step import Floats
@@ -106,7 +105,7 @@ class _Run:
         )
         exponent = genesis.fixed_point_exponent
         self._screening = Screening(
-            model, fragments=self._fragments, fixed_point_exponent=exponent, rng=self._rng, scratch_folder=store.folder
+            model, fragments=self._fragments, fixed_point_exponent=exponent, scratch_folder=store.folder
         )
 
     def time_round(self, num_updates: int) -> RoundCosts:
@@ -141,7 +140,7 @@ class _Run:
     def _close_cohort(self, cohort: Sequence[Submitted]) -> Blob:
         """Return the aggregate of a cohort, all of whose updates must be used."""
         theta = self._ledger.materialize(self._ledger.replica.accumulator)
-        closed = self._screening.close_cohort(cohort, DrawnAudits(), theta, num_aggregators=1, progress=0.0)
+        closed = self._screening.close_cohort(cohort, theta, num_aggregators=1, progress=0.0)
         assert not any(closed.rejections), closed.rejections
         return closed.delta
 

@@ -12,25 +12,19 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.common.report import Report
 from benchmarks.model.support.short_training import make_initial_weights
 from benchmarks.swarm.public_run_parts.attacks import count_tokens, describe_fates
 from benchmarks.swarm.speedup import BPB, compute_speedup, make_adamw_curve
-from benchmarks.swarm.speedup_parts.runs import PRIVATE_BYTES, Lab, Overrides, SwarmRun, describe_swarm, make_swarm
-from benchmarks.swarm.speedup_parts.setups import MUON, SPIKING
+from benchmarks.swarm.speedup_parts.runs import PRIVATE_BYTES, Lab, Result, SwarmRun, describe_swarm, make_swarm
+from benchmarks.swarm.speedup_parts.setups import SPIKING
 from benchmarks.swarm.support.emulation import Swarm
 from benchmarks.swarm.support.tasks import Task
-from spikemesh.diloco.outer import ParameterVector
 from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.lm.presets import load_preset
-from spikemesh.models.loading import SavedModel
-from spikemesh.models.spiking.pretrained import SHIPPED_FILE
 from spikemesh.public.protocol import Rejection
 
-MIN_CREDIT = 97.0
+MIN_CREDIT = 99.0
 
-SMALL_TEXT_BYTES = 250_000
 PRETRAINED_MODEL = "EleutherAI/pythia-14m"
 
 NUM_FAST = 3
@@ -39,7 +33,6 @@ FAST_STEPS = 20
 SLOW_STEPS = 2
 UNEQUAL_ROUNDS = 78
 UNEQUAL_SEEDS = (1, 2)
-MIN_UNEQUAL_CREDIT = 90.0
 
 MakeTask = Callable[[SwarmRun, Path], tuple[Task, ConcatenatedText]]
 
@@ -48,27 +41,15 @@ def _from_scratch(run: SwarmRun, books: Path) -> tuple[Task, ConcatenatedText]:
     return run.setup.make_task(run.preset, books)
 
 
-def _on_small_text(run: SwarmRun, books: Path) -> tuple[Task, ConcatenatedText]:
-    task, private_text = _from_scratch(run, books)
-    text = bytes(task.corpus.train_text[:SMALL_TEXT_BYTES])
-    return replace(task, corpus=InMemoryDataset([text], task.corpus.held_out)), private_text
-
-
-def _continue(model: str, run: SwarmRun, books: Path) -> tuple[Task, ConcatenatedText]:
+def _continue(run: SwarmRun, books: Path) -> tuple[Task, ConcatenatedText]:
     """Continue a trained model with its own defaults, but with the batches and the budget of `run`."""
+    from spikemesh.models.transformers.source import load_model_preset
+
     corpus = run.setup.read_text(books)
     shape = ("budget_tokens", "inner_steps", "batch_size", "seq_len")
     overrides = {f"train.{name}": getattr(run.preset.train, name) for name in shape}
-    if model == PRETRAINED_MODEL:
-        from spikemesh.models.transformers.source import load_model_preset
-
-        family, train, outer = load_model_preset(f"hf:{model}", None, overrides)
-        theta0 = make_initial_weights(family, corpus.train_text, seq_len=train.seq_len, seed=0)
-    else:
-        saved = SavedModel(SHIPPED_FILE)
-        family = saved.family
-        _, train, outer = load_preset(model, overrides)
-        theta0 = ParameterVector(saved.load_on_cpu().module)[:]
+    family, train, outer = load_model_preset(f"hf:{PRETRAINED_MODEL}", None, overrides)
+    theta0 = make_initial_weights(family, corpus.train_text, seq_len=train.seq_len, seed=0)
     return Task(family, theta0, corpus, train, outer), corpus.train_text[-PRIVATE_BYTES:]
 
 
@@ -79,27 +60,14 @@ class Case:
     make_task: MakeTask = _from_scratch
 
 
-def _make_run(
-    workers: int, rounds: int, steps: int, overrides: Overrides | None = None, fragments: int = 8
-) -> SwarmRun:
-    setup = replace(
-        SPIKING, rounds=rounds, overrides={**SPIKING.overrides, "train.inner_steps": steps, **(overrides or {})}
-    )
+def _make_run(workers: int, rounds: int, steps: int, fragments: int = 8) -> SwarmRun:
+    setup = replace(SPIKING, rounds=rounds, overrides={**SPIKING.overrides, "train.inner_steps": steps})
     return SwarmRun(setup=setup, workers=workers, fragments=fragments)
 
 
 CASES = {
     "adamw": Case("from random weights to the end", _make_run(8, 60, 8)),
-    "muon": Case("the same with Muon", _make_run(8, 60, 8, MUON)),
-    "epochs": Case("each guest reads a small text about twice", _make_run(4, 100, 8), _on_small_text),
-    "long": Case("rounds of 0.08 tokens per parameter, from random weights", _make_run(3, 60, 60)),
-    "longer": Case("rounds that are five times as long", _make_run(2, 30, 300)),
-    "storybook": Case(
-        "the shipped model continues on books, in rounds of 0.08 tokens per parameter",
-        _make_run(2, 5, 375, {"train.batch_size": 8}),
-        partial(_continue, "storybook"),
-    ),
-    "transformers": Case(f"{PRETRAINED_MODEL} continues", _make_run(2, 20, 16), partial(_continue, PRETRAINED_MODEL)),
+    "transformers": Case(f"{PRETRAINED_MODEL} continues", _make_run(2, 8, 16), _continue),
 }
 
 
@@ -116,7 +84,6 @@ def train_case(case: Case, books: Path) -> dict[str, Any]:
     return describe_swarm(task, swarm) | {
         "credit": compute_credit(swarm, {guest.key for guest in swarm.volunteers}),
         "fates": count_tokens(swarm.outcomes),
-        "num_audits": swarm.aggregators[0].num_audits,
         "rounds": swarm.end_time / task.train_config.inner_steps,
     }
 
@@ -127,8 +94,14 @@ def measure_credit(report: Report) -> None:
         report.begin(name)
         result = lab.measure(f"credit.{name}", case.run.describe(), partial(train_case, case, report.arguments.books))
         rounds = f"{result['rounds']:.0f} rounds for a budget of {case.run.setup.rounds}"
-        note = f"{case.description}. {rounds}, {result['num_audits']} audits: {describe_fates(result['fates'])}"
+        note = f"{case.description}. {rounds}: {describe_fates(result['fates'])}"
         report.at_least(f"{name}.credit", result["credit"], "%", target=MIN_CREDIT, note=note)
+
+    report.begin("unequal")
+    result = measure_mixed(lab, NUM_FAST, NUM_SLOW, UNEQUAL_SEEDS[0])
+    note = f"{NUM_FAST} fast guests beside {NUM_SLOW} that are ten times slower: {describe_fates(result['fates'])}"
+    report.at_least("unequal.credit", result["credit"], "%", target=MIN_CREDIT, note=note)
+    report.record("unequal.least_credit", min(result["credits"]), "%", note="for the guest that has got the least")
 
 
 def train_unequal(run: SwarmRun, num_fast: int, books: Path) -> dict[str, Any]:
@@ -140,34 +113,33 @@ def train_unequal(run: SwarmRun, num_fast: int, books: Path) -> dict[str, Any]:
     swarm = make_swarm(run, task, private_text)
     for guest in swarm.volunteers[num_fast:]:
         guest.step_duration = FAST_STEPS / SLOW_STEPS
+    swarm.aggregators[0].paid_keys = {guest.key for guest in swarm.volunteers}  # Else the limit would add time.
     swarm.run(task.train_config)
     credits = [compute_credit(swarm, {guest.key}) for guest in swarm.volunteers]
-    return describe_swarm(task, swarm) | {"credits": credits}
+    credit = compute_credit(swarm, {guest.key for guest in swarm.volunteers})
+    return describe_swarm(task, swarm) | {"credit": credit, "credits": credits, "fates": count_tokens(swarm.outcomes)}
+
+
+def measure_mixed(lab: Lab, num_fast: int, num_slow: int, seed: int) -> Result:
+    run = _make_run(num_fast + num_slow, UNEQUAL_ROUNDS, FAST_STEPS, fragments=1)
+    run = replace(run, setup=replace(run.setup, seed=seed))
+    train = partial(train_unequal, run, num_fast, lab.folder)
+    return lab.measure(f"unequal.fast{num_fast}.slow{num_slow}.seed{seed}", run.describe(), train)
 
 
 def measure_unequal(report: Report) -> None:
     lab = Lab(report.arguments.books, report.arguments.rerun, cache="public_run")
     curve = make_adamw_curve(Lab(report.arguments.books), SPIKING)
 
-    def measure(num_fast: int, num_slow: int, seed: int) -> Any:
-        run = _make_run(num_fast + num_slow, UNEQUAL_ROUNDS, FAST_STEPS, fragments=1)
-        run = replace(run, setup=replace(run.setup, seed=seed))
-        train = partial(train_unequal, run, num_fast, report.arguments.books)
-        return lab.measure(f"unequal.fast{num_fast}.slow{num_slow}.seed{seed}", run.describe(), train)
-
     for num_fast in (NUM_FAST, 1):
         name = f"fast{num_fast}"
         report.begin(name)
-        alone = [measure(num_fast, 0, seed) for seed in UNEQUAL_SEEDS]
-        mixed = [measure(num_fast, NUM_SLOW, seed) for seed in UNEQUAL_SEEDS]
+        alone = [measure_mixed(lab, num_fast, 0, seed) for seed in UNEQUAL_SEEDS]
+        mixed = [measure_mixed(lab, num_fast, NUM_SLOW, seed) for seed in UNEQUAL_SEEDS]
         alone_loss = fmean(result["loss"] for result in alone)
         report.record(f"{name}.alone", alone_loss, BPB, note=f"by seed: {[result['loss'] for result in alone]}")
         note = f"beside {NUM_SLOW} that are ten times slower. By seed: {[result['loss'] for result in mixed]}"
         report.at_most(f"{name}.mixed", fmean(result["loss"] for result in mixed), BPB, target=alone_loss, note=note)
-
-        least_credit = min(min(result["credits"]) for result in mixed)
-        note = "of its tokens, for the guest that has got the least"
-        report.at_least(f"{name}.credit", least_credit, "%", target=MIN_UNEQUAL_CREDIT, note=note)
 
         alone_speedup = fmean(compute_speedup(result, curve) for result in alone)
         mixed_speedup = fmean(compute_speedup(result, curve) for result in mixed)

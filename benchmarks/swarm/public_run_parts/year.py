@@ -102,7 +102,7 @@ def describe_default_run(name: str) -> Genesis:
         round_tokens=preset.train.round_tokens,
         is_public=True,
         num_fragments=count_fragments(preset),
-        min_round_s=choose_min_round_s(preset, HOME_LINK, NUM_GUESTS, audit=None),
+        min_round_s=choose_min_round_s(preset, HOME_LINK, NUM_GUESTS),
     )
 
 
@@ -132,10 +132,9 @@ def _make_aggregate(number: int, num_fragments: int, run_id: bytes) -> tuple[Rec
     fragment = number % num_fragments
     entries = []
     if fragment == num_fragments - 1:
-        proof = {"proven_tokens": OLD_ROUND * ROUND_TOKENS, "speed": ROUND_TOKENS, "step": 1000 * OLD_ROUND}
         for guest in range(NUM_GUESTS):
             key = blake3(bytes([guest])).digest()
-            entries.append(make_entry(key, round_number, num_tokens=ROUND_TOKENS, name=f"volunteer{guest:03}", **proof))
+            entries.append(make_entry(key, round_number, num_tokens=ROUND_TOKENS, name=f"volunteer{guest:03}"))
     fields = {"round": round_number, "clock": seq, "time_s": 2_000_000_000, "loss_change": -0.01, "version_vector": b""}
     return make_aggregate_update(0, seq, entries, run_id=run_id, fragment=fragment, **fields)
 

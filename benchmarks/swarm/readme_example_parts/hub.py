@@ -54,8 +54,7 @@ def _cut_documents(books: Books) -> list[str]:
 
 
 def _write_parquet(path: Path, documents: list[str], num_bytes: int) -> None:
-    # Documents repeat unchanged, so a held-out one is held out everywhere. They repeat only after several pieces, so
-    # the two halves of a piece that an audit compares share no text.
+    # Documents repeat unchanged, so a held-out one is held out everywhere.
     endless = cycle(documents)
     schema = pa.schema({"text": pa.string(), "id": pa.string(), "url": pa.string()})
     with path.open("wb") as file, pq.ParquetWriter(file, schema, compression="snappy") as writer:

@@ -239,8 +239,8 @@ def _list_entries(run: Path) -> list[str]:
     lines = []
     for record in reversed(list(records.iter_newest(len(records)))):
         for entry in record.body.aggregate:
-            proof = f"a proven speed of {entry.speed}, the reputation {entry.reputation:.1f}"
-            lines.append(f"{entry.key.hex()[:10]}: {entry.num_tokens} tokens, {proof}, the weight {entry.weight:.2f}")
+            score = f"the reputation {entry.reputation:.1f}"
+            lines.append(f"{entry.key.hex()[:10]}: {entry.num_tokens} tokens, {score}, the weight {entry.weight:.2f}")
     return lines
 
 

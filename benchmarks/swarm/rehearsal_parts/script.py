@@ -22,7 +22,6 @@ from benchmarks.swarm.rehearsal_parts.work import WorkMeter
 from benchmarks.swarm.rehearsal_parts.world import World, is_done, read_page
 from spikemesh.lm.presets import load_preset
 from spikemesh.notices import Code
-from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.utils.system.process import usable_cores
@@ -32,7 +31,7 @@ FIRST_BUDGET_SHARE = 0.6
 RAISE_AT = 0.45
 """The organizer raises the first budget when this share of it is spent, which is before the learning rate decays."""
 MIN_REJECTED = 3
-"""Chance can fail an honest guest's audit too, so the organizer bans only after this many."""
+"""Chance can fail an honest guest's update too, so the organizer bans only after this many."""
 NUM_FLOOD_KEYS = 100
 """An aggregator gives slots to at most 64 new keys, so some of these must wait."""
 PARTITION_ROUNDS = 3
@@ -119,7 +118,6 @@ class Rehearsal:
         run = f"--public --preset {self._plan.preset} --tokens {budget} --guests {len(world.guests)} --link 100/20"
         world.organizer.run(f"spikemesh plan {run} {data}")
         world.organizer.run(f"spikemesh init runs/open {run} {data} --name Stories")
-        assert RunFolder(world.organizer.home / "runs/open").read_genesis().is_audited, "the data does not qualify"
         (backup,) = world.organizer.home.glob(".config/spikemesh/admin-keys/*.backup")
         shutil.copy(backup, world.output / "usb.backup")
         self._publish_site()
@@ -225,7 +223,7 @@ class Rehearsal:
         world.wait_for(world.organizer, "reports a flood of keys", _reports_flood)
         self._wait_for_credit("all guests have got credit during the flood", 1)
         world.organizer.run("spikemesh admin close runs/open")
-        # The few keys that pass an audit by chance may have credit, and then stay.
+        # The few keys that pass screening by chance may have credit, and then stay.
         world.wait_for(
             world.organizer, "has freed the slots", lambda stats: stats.aggregator.num_taken_slots < NUM_FLOOD_KEYS / 4
         )

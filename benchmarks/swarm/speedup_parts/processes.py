@@ -11,7 +11,6 @@ import os
 import statistics
 import tempfile
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -118,7 +117,7 @@ def _find_round_tokens(aggregates: Sequence[Update]) -> float:
 def _emulate(
     run: RealRun, task: Task, private_text: ConcatenatedText, num_fragments: int, first_fragment: int
 ) -> Floats:
-    model = replace(task.make_screening_model(private_text, num_fragments), audit=None)
+    model = task.make_screening_model(private_text, num_fragments)
     aggregators = make_aggregators(task, model, 1, num_fragments)
     aggregators[0].open_index = first_fragment
     guests = []

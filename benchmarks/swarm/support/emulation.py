@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
-from spikemesh.public.guest.pace import Pace, compute_warmup_steps
 
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.learner import RoundSnapshot
@@ -29,7 +28,6 @@ from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.public.fragments import Fragment, split_model
 from spikemesh.public.guest.choice import AggregatorChoice
 from spikemesh.public.guest.sending import DelayMeter, FragmentSender
-from spikemesh.public.limits import SHORT_ROUND_STEPS
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import Submitted
 from spikemesh.public.screening.credit import RoundCredit
@@ -103,12 +101,14 @@ class Outcome(NamedTuple):
     Attributes:
         num_tokens: The tokens that it has claimed, or that it could have trained during a pause.
         fate: "used", "negligible", "paused" or a `Rejection`.
+        counted_tokens: How many of the `credited_tokens` count toward the budget.
     """
 
     key: bytes
     num_tokens: int
     fate: str
     credited_tokens: int = 0
+    counted_tokens: int = 0
 
 
 @dataclass(kw_only=True, eq=False)
@@ -131,12 +131,10 @@ class Aggregator(_Node):
     theta: Floats
     round_steps: float
     time: float
-    is_audited: bool = False
     open_index: int = 0
     cohorts: defaultdict[int, dict[bytes, Submitted]] = field(default_factory=lambda: defaultdict(dict))
     outcomes: list[Outcome] = field(default_factory=list)
     num_earlier_outcomes: int = 0
-    num_audits: int = 0
     before_closing: Callable[[Aggregator], None] | None = None
     paid_keys: Set[bytes] | None = None
     _paid_tokens: int = 0
@@ -148,10 +146,6 @@ class Aggregator(_Node):
     def cohort_steps(self) -> float:
         return self.round_steps / len(self.fragments)
 
-    @property
-    def run_rounds(self) -> int:
-        return self.num_arrived // len(self.fragments)
-
     def list_due(self, key: bytes, before: float) -> list[int]:
         """Return the fragments whose next cohort lacks `key` and closes before this time, the earliest first."""
         due = []
@@ -161,12 +155,10 @@ class Aggregator(_Node):
                 due.append(index)
         return due
 
-    def submit(self, key: bytes, index: int, delta: Blob, num_tokens: int, step: int, delay: float = 0.0) -> None:
-        """Add an update of the guest `key` to the next cohort of the fragment `index`. It ends with `step`."""
+    def submit(self, key: bytes, index: int, delta: Blob, num_tokens: int, delay: float = 0.0) -> None:
+        """Add an update of the guest `key` to the next cohort of the fragment `index`."""
         seq = math.ceil(self.time / self.round_steps - EPSILON)  # Screening needs only that it rises.
-        update = _make_update(
-            key, seq, weight=WEIGHT_ONE, num_tokens=num_tokens, step=step, delay=delay, fragment=index
-        )
+        update = _make_update(key, seq, weight=WEIGHT_ONE, num_tokens=num_tokens, delay=delay, fragment=index)
         signs = read_signs(delta, num_coordinates=self.fragments[index].num_coordinates)
         self.cohorts[index][key] = Submitted(update, signs, num_tokens)
 
@@ -187,16 +179,7 @@ class Aggregator(_Node):
             closed = ClosedCohort(rejections=(Rejection.FINISHED,) * len(cohort))
         elif cohort:
             progress = self.num_tokens / budget_tokens
-            audits = self.screening.draw_audits(cohort)
-            self.num_audits += len(audits.prepared)
-            closed = self.screening.close_cohort(
-                cohort,
-                audits,
-                self.theta,
-                num_aggregators=num_aggregators,
-                progress=progress,
-                run_rounds=self.run_rounds,
-            )
+            closed = self.screening.close_cohort(cohort, self.theta, num_aggregators=num_aggregators, progress=progress)
         else:
             closed = ClosedCohort(rejections=())
         self._add_outcomes(cohort, closed)
@@ -209,7 +192,7 @@ class Aggregator(_Node):
             entries = self._credit.take_list(self.screening.guests)
         if not closed.entries and not entries:
             return None
-        num_tokens = sum(entry.num_tokens for entry in entries)
+        num_tokens = sum(entry.num_counted_tokens for entry in entries)
         if entries and self.paid_keys is not None:
             num_tokens = self._paid_tokens // len(self.fragments)
             self._paid_tokens = 0
@@ -225,7 +208,8 @@ class Aggregator(_Node):
                 self.outcomes.append(Outcome(key, submitted.num_tokens, rejection))
                 continue
             fate = "negligible" if key in closed.find_scaled_down() else "used"
-            self.outcomes.append(Outcome(key, submitted.num_tokens, fate, entries[key].num_tokens))
+            entry = entries[key]
+            self.outcomes.append(Outcome(key, submitted.num_tokens, fate, entry.num_tokens, entry.num_counted_tokens))
 
 
 @dataclass(kw_only=True, eq=False)
@@ -246,7 +230,6 @@ class Volunteer(_Node):
     aggregator: Aggregator | None = None
     on_update: Callable[[Volunteer, RoundResult], None] | None = None
     _choice: AggregatorChoice | None = None
-    _pace: Pace = field(default_factory=Pace)
     _pending: list[tuple[bytes, int]] = field(default_factory=list)  # The aggregator and index of each sent fragment.
     _activity: Counter[bytes] = field(default_factory=Counter)
     _round_starts: tuple[Activity, Activity] = ({}, {})
@@ -282,19 +265,8 @@ class Volunteer(_Node):
         num_tokens = self.worker.train_step(progress).num_tokens
         self.worker.learner.count_step(num_tokens)
         self._delay_meter.count_step(len(self._pending))
-        duration = self.step_duration
-        if self.aggregator is not None:
-            duration = max(duration, self.aggregator.round_steps / self._count_allowed_steps(num_tokens))
-        self.time += duration
+        self.time += self.step_duration
         return num_tokens
-
-    def _count_allowed_steps(self, step_tokens: int) -> float:
-        """Return the most steps that a guest trains in a round now. Attackers do not warm up."""
-        assert self.aggregator is not None
-        num_steps = max(SHORT_ROUND_STEPS, self._pace.max_tokens / step_tokens)
-        if self.on_update is not None or not self.aggregator.is_audited:
-            return num_steps
-        return min(num_steps, compute_warmup_steps(self.num_arrived // len(self.aggregator.fragments)))
 
     def list_due(self) -> list[int]:
         """Return the fragments to send now. A guest's are due if a further step would end after their cohort."""
@@ -323,7 +295,7 @@ class Volunteer(_Node):
         return self.worker.learner.end_round(self._participation, with_state=False)
 
     def react(self, outcomes: Sequence[Outcome], aggregators: Sequence[Aggregator]) -> None:
-        """After the `outcomes` of a round's fragments, slow down, move or pause as a real guest does."""
+        """After the `outcomes` of a round's fragments, move or pause as a real guest does."""
         aggregator = self.aggregator
         assert aggregator is not None
         by_key = {each.key: each for each in aggregators}
@@ -333,10 +305,7 @@ class Volunteer(_Node):
                 self._choice.leave(key)
         outcome = outcomes[-1]
         rejections = [each.fate for each in outcomes if isinstance(each.fate, Rejection)]
-        rejection = None
-        if len(rejections) > len(aggregator.fragments) / 2:
-            rejection = Rejection.FAILED_AUDIT if Rejection.FAILED_AUDIT in rejections else rejections[-1]
-        self._pace.add_outcome(rejection, outcome.num_tokens)
+        rejection = rejections[-1] if len(rejections) > len(aggregator.fragments) / 2 else None
         if pause_rounds := self._choice.add_outcome(aggregator.key, rejection, num_aggregators=len(aggregators)):
             self.time += pause_rounds * aggregator.round_steps
             num_tokens = pause_rounds * len(aggregator.fragments) * outcome.num_tokens
@@ -360,9 +329,8 @@ def make_members(workers: Sequence[Trainer], inner_steps: int) -> list[Volunteer
 
 
 def make_guest(task: Task, index: int, aggregator: Aggregator) -> Volunteer:
-    """Create the guest with this number, which trains on the text that the run assigns to its key."""
-    key = make_key(index)
-    return Volunteer(key=key, worker=task.make_worker(task.assign_text(key), index), aggregator=aggregator)
+    """Create the guest with this number, which reads the whole text in an order of its own."""
+    return Volunteer(key=make_key(index), worker=task.make_worker(task.corpus.train_text, index), aggregator=aggregator)
 
 
 def make_aggregators(task: Task, model: ScreeningModel, count: int, num_fragments: int = 1) -> list[Aggregator]:
@@ -371,8 +339,7 @@ def make_aggregators(task: Task, model: ScreeningModel, count: int, num_fragment
     fragments = split_model(task.family.tensors, num_fragments)
     aggregators = []
     for index in range(count):
-        rng = np.random.default_rng(index)
-        screening = Screening(model, fragments=fragments, fixed_point_exponent=FIXED_POINT_EXPONENT, rng=rng)
+        screening = Screening(model, fragments=fragments, fixed_point_exponent=FIXED_POINT_EXPONENT)
         first_end = (round_steps - round_steps * index // count) / num_fragments
         key = b"sealer %d" % index  # Guests rank these keys by a hash, so other bytes would change the results.
         aggregator = Aggregator(
@@ -382,7 +349,6 @@ def make_aggregators(task: Task, model: ScreeningModel, count: int, num_fragment
             theta=task.theta0,
             round_steps=round_steps,
             time=first_end,
-            is_audited=model.audit is not None,
         )
         aggregators.append(aggregator)
     return aggregators
@@ -480,7 +446,7 @@ class Swarm:
             volunteer.on_update(volunteer, result)
         else:
             volunteer.aggregator.submit(
-                volunteer.key, result.fragment, result.delta, result.num_tokens, result.step, volunteer.delay
+                volunteer.key, result.fragment, result.delta, result.num_tokens, volunteer.delay
             )
 
     def _publish(self, published: Published) -> None:

@@ -5,25 +5,16 @@ Shape letters: A is the number of trainable parameters.
 
 from __future__ import annotations
 
-import math
-from dataclasses import dataclass, replace
-from functools import cached_property
+from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
-from spikemesh.lm.assigned.depths import limit_tokens_by_model
-from spikemesh.lm.assigned.setup import make_plan
-from spikemesh.lm.assigned.text import AssignedText
 
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.support.short_training import make_initial_weights
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.lm.create import add_tokenizer
-from spikemesh.lm.data import Text, TokenizedText, sample_batch, take_eval_sequences, take_spaced_pieces
-from spikemesh.lm.data.listing import PIECE_BYTES
-from spikemesh.lm.data.stream import TextPieces
-from spikemesh.lm.dataset import RunDataset
-from spikemesh.lm.dataset_setup import MAX_PASSAGES, PASSAGE_BYTES
+from spikemesh.lm.data import Text, TokenizedText, sample_batch, take_eval_sequences
 from spikemesh.lm.family import Family
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.public import build_screening_model
@@ -62,21 +53,6 @@ class PrivateText:
         return self._text.read(starts.tolist(), num_tokens)
 
 
-class _EqualPieces(TextPieces):
-    """A text in memory, which is cut into pieces as a dataset's files are."""
-
-    def __init__(self, text: Text, num_pieces: int) -> None:
-        super().__init__(text)
-        self._num_pieces = num_pieces
-
-    def __len__(self) -> int:
-        return self._num_pieces
-
-    def load(self, index: int) -> Text:
-        size = len(self.text) // self._num_pieces
-        return self.text[index * size : (index + 1) * size]
-
-
 @dataclass(frozen=True)
 class Task:
     """A model with its initial weights, and how to train it.
@@ -109,21 +85,7 @@ class Task:
         """Create workers that each train on their own shard of the corpus."""
         return [self.make_worker(self.corpus.get_shard(index, count), index) for index in range(count)]
 
-    def assign_text(self, key: bytes) -> AssignedText:
-        """Return the text that a public run on this corpus would assign to `key`."""
-        return replace(self._assigned_text, key=key)
-
-    @cached_property
-    def _assigned_text(self) -> AssignedText:
-        text = self.corpus.train_text
-        pieces = _EqualPieces(text, math.ceil(len(text) / PIECE_BYTES))
-        validation = take_spaced_pieces(self.corpus.held_out_text, num_pieces=MAX_PASSAGES, piece_bytes=PASSAGE_BYTES)
-        preset = Preset(self.family, self.train_config, self.outer_config)
-        dataset = RunDataset(num_text_bytes=len(text), validation=tuple(validation))
-        plan = make_plan(preset, dataset, len(pieces), limit_tokens_by_model(self.family, self.train_config))
-        return AssignedText(pieces, self.family.tokenizer, plan, salt=self.seed.to_bytes(8), key=b"")
-
-    def make_worker(self, text: Text | AssignedText, index: int) -> Trainer:
+    def make_worker(self, text: Text, index: int) -> Trainer:
         micro_batch = min(self.train_config.batch_size, MAX_MICRO_BATCH)
         uses_adafactor = index < self.num_adafactor_workers
         plan = DevicePlan(precision=self.precision, micro_batch=micro_batch, adafactor=uses_adafactor)
@@ -134,9 +96,7 @@ class Task:
         """Return the functions with which aggregators screen updates on `text`."""
         preset = Preset(self.family, self.train_config, self.outer_config)
         private_text = PrivateText(text, self.family.tokenizer, self.seed)
-        return build_screening_model(
-            preset, private_text.draw_sequences, num_fragments=num_fragments, get_assigned_text=self.assign_text
-        )
+        return build_screening_model(preset, private_text.draw_sequences, num_fragments=num_fragments)
 
     def compute_loss(self, theta: Floats) -> float:
         """Return the held-out loss of the parameters `theta` [A], in nats per byte."""

@@ -23,12 +23,15 @@ CLOSING_SHARE = 0.5
 MIN_UPDATES_PER_BUDGET = 64
 """An update claims at most this share of the budget, so that the schedule of the learning rate has some steps."""
 
+MAX_MEDIAN_MULTIPLE = 4
+"""For its weight and for the budget, a key counts for at most this many times the median guest's tokens."""
+
 MAX_CLAIM = MAX_TOKENS // MAX_AGGREGATE_ENTRIES
 """An aggregate whose total is out of range could not be signed."""
 
 
 def compute_max_update_tokens(*, budget_tokens: int, round_tokens: int) -> int:
-    """Return the most tokens that one update of a guest counts for.
+    """Return the most tokens for which one update of a guest earns credit.
 
     Args:
         round_tokens: The tokens in a member's round, which a guest may claim however small the budget is.
@@ -44,7 +47,7 @@ def get_round_s(records: RecordSet) -> float:
 
 
 def get_max_update_tokens(records: RecordSet) -> int:
-    """Return the most tokens that one update of a guest counts for now."""
+    """Return the most tokens for which one update of a guest earns credit now."""
     genesis = records.roster.genesis
     if records.budget_tokens is None or genesis.round_tokens is None:
         return MAX_CLAIM

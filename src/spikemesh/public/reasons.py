@@ -37,9 +37,10 @@ REASONS = {
         "run's own dataset, and run `spikemesh doctor`. A few good updates restore this node's reputation.",
     ),
     "scaled down": Reason(
-        "the aggregator scaled it to less than a quarter. It is far larger than its tokens explain, or scores lower "
-        "than those of other guests",
-        "Do not change the run's settings, and run `spikemesh doctor`.",
+        "the aggregator scaled it to less than a quarter. It is far larger than the tokens that it counts for explain, "
+        "or scores lower than those of other guests",
+        "If this computer is far faster than most, ask the run's admin to lift its limit. Otherwise, do not change the "
+        "run's settings, and run `spikemesh doctor`.",
     ),
     "harmful": Reason(
         "the aggregate raised the loss with it, and not without it",

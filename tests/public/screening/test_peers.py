@@ -76,7 +76,7 @@ def test_a_key_has_a_bounded_effect_on_the_orthogonalized_step() -> None:
 
 
 def test_a_crowd_of_slow_keys_does_not_set_the_size_limit(run: ToyRun) -> None:
-    slow = run.submit_all(range(1, 16), size=0.001, num_tokens=ROUND_TOKENS // 10)
+    slow = run.submit_all(range(1, 7), size=0.001, num_tokens=ROUND_TOKENS // 4)
     assert get_sizes(run.close(run.submit_all([0]) + slow))[0] == 1
 
 
@@ -87,6 +87,6 @@ def test_new_keys_take_over_when_all_established_keys_have_left(run: ToyRun) -> 
 
 def test_fast_guests_among_slow_ones_get_their_full_size_and_credit(run: ToyRun) -> None:
     for _ in range(3):
-        closed = run.close(run.submit_all(range(3), size=4, num_tokens=1600) + run.submit_all(range(3, 15)))
-        assert get_tokens(closed) == [1600] * 3 + [ROUND_TOKENS] * 12
+        closed = run.close(run.submit_all(range(3), size=2, num_tokens=400) + run.submit_all(range(3, 15)))
+        assert get_tokens(closed) == [400] * 3 + [ROUND_TOKENS] * 12
         assert [entry.weight for entry in closed.entries] == [1] * 15

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set
 from typing import Any
 
 import numpy as np
@@ -150,6 +150,7 @@ class ToyRun:
         num_members: int = 0,
         num_aggregators: int = 1,
         progress: float = 0.0,
+        unlimited_keys: Set[bytes] = frozenset(),
     ) -> ClosedCohort:
         """Have an aggregator close `cohort`, and publish its aggregate. Only that aggregator observes the aggregate.
 
@@ -162,7 +163,9 @@ class ToyRun:
             return ClosedCohort(rejections=())
         for index in range(num_members):
             aggregator.observe(make_update(b"member %d" % index), is_own=False)
-        closed = aggregator.close_cohort(cohort, self.theta, num_aggregators=num_aggregators, progress=progress)
+        closed = aggregator.close_cohort(
+            cohort, self.theta, num_aggregators=num_aggregators, progress=progress, unlimited_keys=unlimited_keys
+        )
         if cohort[0].update.fragment == len(self.fragments) - 1:
             aggregator.end_round()
         if closed.entries:

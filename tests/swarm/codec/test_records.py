@@ -152,7 +152,8 @@ entries = st.builds(
     seq=counters,
     round=st.integers(1, 1 << 20),
     num_updates=st.integers(1, 127),
-    num_tokens=st.integers(0, 1 << 32),
+    num_tokens=st.integers(1000, 1 << 32),
+    num_excess_tokens=st.integers(0, 1000),
     name=st.text(st.characters(codec="utf-8"), max_size=8),
     reputation=st.floats(allow_nan=False, allow_infinity=False),
     is_established=st.booleans(),
@@ -182,6 +183,7 @@ def test_aggregate_round_trip(guests: list[AggregateEntry]) -> None:
     [
         *({"key": bytes(31)}, {"name": "🧠" * 9}, {"num_updates": -1}, {"size": math.inf}),
         *({"proven_tokens": MAX_COUNTER + 1}, {"speed": MAX_TOKENS + 1}, {"step": -1}),
+        *({"num_excess_tokens": -1}, {"num_excess_tokens": ENTRIES[0].num_tokens + 1}),
     ],
 )
 def test_entry_that_its_encoding_would_change_is_not_signed(change: dict[str, object]) -> None:

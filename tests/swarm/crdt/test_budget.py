@@ -64,7 +64,8 @@ KEYS = st.sampled_from([ADA, BO, *GUESTS[:6]])
 def take_random_step(data: st.DataObject, records: RecordSet, seq: int) -> RecordSet:
     """Add an aggregate and a member's update, and then maybe seal, ban, remove updates or change a share."""
     rollback_id = records.manifest.body.rollback_id
-    entries = [make_entry(key, seq, num_tokens=seq) for key in data.draw(st.sets(KEYS, min_size=2))]
+    keys = data.draw(st.sets(KEYS, min_size=2))
+    entries = [make_entry(key, seq, num_tokens=seq, num_excess_tokens=seq // 3) for key in keys]
     aggregate = make_aggregate(FOUNDER, entries, seq, rollback_id=rollback_id)
     records = apply(records, aggregate, make_record(ADA, seq, rollback_id=rollback_id))
 
@@ -96,7 +97,9 @@ def test_ban_returns_each_token_once_on_every_node(data: st.DataObject, max_tall
                 body = record.body
                 entries = body.aggregate or [make_entry(body.signer, num_tokens=body.num_tokens)]
                 if record.share:
-                    expected += sum(entry.num_tokens for entry in entries if entry.key not in records.roster.banned)
+                    expected += sum(
+                        each.num_counted_tokens for each in entries if each.key not in records.roster.banned
+                    )
 
             followed = records.manifest.with_tallies_from(followed)
             caught_up = records.manifest.with_tallies_from(lagging)
@@ -113,6 +116,14 @@ def test_history_is_read_only_once_for_a_banned_guest_without_a_tally(monkeypatc
     records = seal_and_follow(apply(records, make_aggregate(FOUNDER, [BO, CY], 2)))
     monkeypatch.delattr(Manifest, "iter_entries")
     assert records.num_tokens == 10
+
+
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_tokens_beyond_the_limit_earn_credit_but_neither_spend_nor_return_budget(is_sealed: bool) -> None:
+    entries = [make_entry(BO, num_tokens=10), make_entry(CY, num_tokens=900, num_excess_tokens=860)]
+    records = apply(INITIAL, make_aggregate(FOUNDER, entries), *[Seal()] * is_sealed)
+    assert (records.num_tokens, records.count_credit(CY).num_tokens) == (50, 900)
+    assert apply(records, BanKey(CY)).num_tokens == 10
 
 
 def test_preview_of_a_ban_says_that_the_run_resumes(capsys: pytest.CaptureFixture[str]) -> None:

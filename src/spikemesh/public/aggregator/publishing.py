@@ -155,7 +155,7 @@ class Publisher:
             round=min(round_number, MAX_ROUNDS),
             clock=records.next_clock,
             version_vector=screened_on.make_version_vector(self._key),
-            num_tokens=sum(entry.num_tokens for entry in entries),
+            num_tokens=sum(entry.num_counted_tokens for entry in entries),
             time_s=int(context.clock.time_s()),
             loss_change=loss_change if loss_change is not None and math.isfinite(loss_change) else None,
             fragment=fragment,

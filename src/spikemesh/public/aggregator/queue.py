@@ -119,7 +119,7 @@ class GuestQueue:
 
     def get_known_speed(self, key: bytes) -> int:
         entry = self._get_guests().get(key)
-        return entry.num_tokens if entry is not None and entry.is_established else 0
+        return entry.num_counted_tokens if entry is not None and entry.is_established else 0
 
     def is_invited(self, key: bytes) -> bool:
         return key in self._context.ledger.roster.invited_guests
@@ -374,7 +374,7 @@ class GuestQueue:
         entry = self._get_guests().get(update.signer)
         has_failed = rejection in FAULTS
         # Each fragment claims the tokens of a whole round.
-        num_tokens = 0.0 if entry is None or has_failed else entry.num_tokens / len(self.cohorts)
+        num_tokens = 0.0 if entry is None or has_failed else entry.num_counted_tokens / len(self.cohorts)
         self.slots.record_tokens(update.signer, num_tokens, has_failed=has_failed)
 
     def end_closing(self, index: int) -> None:

@@ -7,7 +7,7 @@ add up like a random walk, so that norm grows with the square root of the tokens
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from typing import NamedTuple
 
 import numpy as np
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.loss_test import Share
-from spikemesh.public.screening.peers import RecentUpdates, find_typical
+from spikemesh.public.screening.peers import RecentUpdates, compute_token_limit, find_typical
 from spikemesh.public.screening.scores import Measurement
 from spikemesh.public.screening.standings import Standings
 from spikemesh.public.screening.vectors import Clipped, TimesLr
@@ -70,6 +70,13 @@ class Cohort:
             if not submitted.num_tokens:
                 self.reject(key, Rejection.INVALID)
 
+    def limit_tokens(self, unlimited_keys: Set[bytes]) -> None:
+        """Let no key but the `unlimited_keys` count for far more tokens than the median guest."""
+        if keys := [key for key in self.updates if key not in unlimited_keys]:
+            max_tokens = compute_token_limit(self.standings.get_peers(self.active_keys))
+            for key in keys:
+                self.standings.limit_tokens(key, max_tokens)
+
     def reject(self, key: bytes, rejection: Rejection) -> None:
         """Leave an update out. That alone does not change the standing of its key."""
         del self.updates[key]
@@ -77,7 +84,7 @@ class Cohort:
 
     def get_tokens(self, key: bytes) -> int:
         """Return the tokens that the update of `key` counts for."""
-        return self.standings.get(key).num_tokens
+        return self.standings.get(key).num_counted_tokens
 
     def estimate_rms(self, key: bytes) -> float:
         """Return the root mean square that the update of `key` would have with the size 1."""
@@ -92,7 +99,7 @@ def weigh(cohort: Cohort, mean_speed: float, tensor_spans: Sequence[slice]) -> d
             with the square root of its tokens.
     """
     peers = cohort.standings.get_peers(cohort.active_keys)
-    typical_size = find_typical(((peer.size, peer.num_tokens) for peer in peers), expected=1.0)
+    typical_size = find_typical(((peer.size, peer.num_counted_tokens) for peer in peers), expected=1.0)
     size_limit = max(MAX_SIZE_RATIO * typical_size, MIN_SIZE_LIMIT)
     lengths = np.array([span.stop - span.start for span in tensor_spans])
     shares = {}
@@ -125,7 +132,7 @@ def list_entries(cohort: Cohort, shares: Mapping[bytes, Share]) -> tuple[Aggrega
         seq = cohort.updates[key].update.seq  # It is not the key's newest if this fragment was late.
         entries[key] = replace(entry, seq=seq, weight=min(1.0, clipped_size / entry.size))
     for key in sorted(standings.demoted - entries.keys())[: MAX_AGGREGATE_ENTRIES - len(entries)]:
-        entries[key] = replace(standings.get(key), num_updates=0, num_tokens=0)
+        entries[key] = replace(standings.get(key), num_updates=0, num_tokens=0, num_excess_tokens=0)
     standings.demoted -= entries.keys()
     return tuple(entries[key] for key in sorted(entries))
 

@@ -67,15 +67,18 @@ class RoundCredit:
         latest = standing or entries[-1]
         used = [entry for entry in entries if entry.num_updates]
         if not used:
-            return replace(latest, num_updates=0, num_tokens=0)
+            return replace(latest, num_updates=0, num_tokens=0, num_excess_tokens=0)
         num_tokens = sum(entry.num_tokens for entry in used)
         # A key that has waited for a later list may have more than a round's entries, and must not exceed the limit.
         max_tokens = max(entry.num_tokens for entry in used)
         new_updates = {(entry.key, entry.seq) for entry in used}.difference(*self._listed)
+        num_credited = min(math.ceil(num_tokens / self._num_fragments), max_tokens)
+        num_excess = sum(entry.num_excess_tokens for entry in used) // self._num_fragments
         return replace(
             latest,
             num_updates=max(1, min(len(new_updates), MAX_UPDATES_PER_LIST)),
-            num_tokens=min(math.ceil(num_tokens / self._num_fragments), max_tokens),
+            num_tokens=num_credited,
+            num_excess_tokens=min(num_excess, num_credited),
             size=fmean(entry.size for entry in used),
             weight=fmean(entry.weight for entry in used),
         )

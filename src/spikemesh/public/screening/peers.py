@@ -7,9 +7,11 @@ count.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from statistics import median_high
 
 import numpy as np
 
+from spikemesh.public.limits import MAX_MEDIAN_MULTIPLE
 from spikemesh.swarm.crdt import AggregateEntry, Update
 
 
@@ -27,6 +29,16 @@ def find_typical(weighted_values: Iterable[tuple[float, float]], expected: float
     lowest = values[np.cumsum(weights) > third][0]
     highest = values[np.cumsum(weights[::-1])[::-1] > third][-1]
     return float(max(lowest, min(expected, highest)))
+
+
+def compute_token_limit(peers: Collection[AggregateEntry]) -> int:
+    """Return the most tokens that one key counts for.
+
+    Only established keys decide the median, if there are any, so that keys whose work is not used cannot move it. Of
+    two middle values it is the higher one. Otherwise one slow or lying guest would hold back the only other one.
+    """
+    established = [peer for peer in peers if peer.is_established]
+    return MAX_MEDIAN_MULTIPLE * median_high(peer.num_tokens for peer in established or peers)
 
 
 def compute_mean_speed(tokens: Collection[int]) -> float:
@@ -73,11 +85,12 @@ class RecentUpdates:
         return {entry.key: entry for update in updates for entry in update.aggregate or () if entry.num_updates}
 
     def get_tokens_elsewhere(self) -> dict[bytes, int]:
-        """Return the tokens that each guest of another aggregator has contributed."""
+        """Return the tokens that each guest of another aggregator counts for."""
         tokens = dict[bytes, int]()
         for worker, update in (self._last_round | self._this_round).items():
             if worker != self._own_aggregate_key:
-                tokens |= {entry.key: entry.num_tokens for entry in update.aggregate or () if entry.num_tokens}
+                entries = update.aggregate or ()
+                tokens |= {entry.key: entry.num_counted_tokens for entry in entries if entry.num_counted_tokens}
         return tokens
 
     def count_members(self) -> int:

@@ -9,7 +9,7 @@ Shape letters: A is the number of trainable parameters, and P that in a fragment
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -136,6 +136,7 @@ class Screening:
         *,
         num_aggregators: int,
         progress: float,
+        unlimited_keys: Set[bytes] = frozenset(),
     ) -> ClosedCohort:
         """Score, clip and add up the `updates`, and take an outer step.
 
@@ -146,6 +147,7 @@ class Screening:
             theta: The merged weights [A].
             num_aggregators: The number of the run's aggregators, including this one.
             progress: The fraction of the run's budget that is spent.
+            unlimited_keys: The keys whose limit on tokens the admin has lifted.
         """
         if self._is_gradient_due:  # The model's passes do not shrink with a fragment, so one serves a whole round.
             add_gradient_(self._gradient, self._model.compute_gradient(theta), self._model.lr_multipliers)
@@ -154,6 +156,7 @@ class Screening:
         round_rms = max(self._model.estimate_change(progress), MIN_EXPECTED_CHANGE)
         cohort = Cohort(updates, self._standings.copy(), self._recent, round_rms / math.sqrt(self._model.round_tokens))
         state = self._fragments[cohort.fragment]
+        cohort.limit_tokens(unlimited_keys)
         self._reject_untrusted(cohort, state.outer.fragment)
         trial, entries = self._find_harmless_aggregate(cohort, state, theta, num_aggregators)
 

@@ -61,7 +61,7 @@ class Standings:
 
     def get_peers(self, keys: Iterable[bytes]) -> list[AggregateEntry]:
         """Return the entries of those `keys` that have tokens. Without the rejected ones, the bar would keep rising."""
-        return [guest for guest in map(self.get, keys) if guest.num_tokens]
+        return [guest for guest in map(self.get, keys) if guest.num_counted_tokens]
 
     def adopt(self, entries: Sequence[AggregateEntry]) -> None:
         """Adopt what an aggregate says about its guests, unless this node has judged a later update of theirs."""
@@ -72,14 +72,20 @@ class Standings:
         self.forget_oldest()
 
     def add_update(self, update: Update, num_tokens: int) -> None:
-        """Make `update` the latest one of its signer. It counts for `num_tokens`."""
+        """Make `update` the latest one of its signer. It earns credit for `num_tokens`."""
         key = update.signer
         if key not in self.guests:
             self.first_scores[key] = ()
         guest = self.get(key)
         name = update.name.encode()[:MAX_ENTRY_NAME_BYTES].decode(errors="ignore")
         seq = max(guest.seq, update.seq)
-        self._store(replace(guest, seq=seq, round=update.round, num_updates=1, num_tokens=num_tokens, name=name))
+        guest = replace(guest, seq=seq, round=update.round, num_updates=1, name=name)
+        self._store(replace(guest, num_tokens=num_tokens, num_excess_tokens=0))
+
+    def limit_tokens(self, key: bytes, max_tokens: int) -> None:
+        """Let the latest update of `key` count for at most `max_tokens`. Its credit stays whole."""
+        guest = self.get(key)
+        self._store(replace(guest, num_excess_tokens=max(0, guest.num_tokens - max_tokens)))
 
     def add_score(self, key: bytes, score: float, size: float) -> None:
         """Add the `score` of the latest update of `key` to its reputation."""
@@ -104,7 +110,7 @@ class Standings:
     def compare_with(self, active_keys: Iterable[bytes]) -> None:
         """Take the typical reputation from the peers among the `active_keys`. Without any, it stays as it was."""
         if peers := self.get_peers(active_keys):
-            typical = find_typical(((peer.reputation, peer.num_tokens) for peer in peers), expected=MAX_SCORE)
+            typical = find_typical(((peer.reputation, peer.num_counted_tokens) for peer in peers), expected=MAX_SCORE)
             self.typical = max(typical, 0.0)  # Not even a majority may go uphill.
 
     def compute_trust(self, key: bytes) -> float:

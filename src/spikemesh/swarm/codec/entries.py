@@ -3,9 +3,10 @@
 Entries make up most of a public run's history, so they have a format of their own, in which one takes about 56 bytes
 and its name:
 
-    entry = key, reputation and size (float16), weight (1 byte), seven varints, name
+    entry = key, reputation and size (float16), weight (1 byte), varints, name
     varints = seq, round, num_tokens, proven_tokens, speed, step,
-              and (2 * num_updates + is_established) * 33 + the size of the name
+              (256 * has_excess + 2 * num_updates + is_established) * 33 + the size of the name,
+              and num_excess_tokens unless it is 0
 
 The three floats are rounded. They only inform other aggregators and users, and never affect the model. Each list that
 decodes has exactly one encoding. See docs/design/wire-format.md.
@@ -22,6 +23,8 @@ from spikemesh.swarm.crdt.records import MAX_AGGREGATE_ENTRIES, AggregateEntry
 NUM_NAME_SIZES = 33
 """A name has from 0 to 32 bytes."""
 
+HAS_EXCESS = 256
+
 FIXED_FIELDS = struct.Struct("<32seeB")
 MAX_FLOAT16 = 65_504.0
 WEIGHT_STEPS = 128
@@ -37,11 +40,13 @@ def encode_entries(entries: Iterable[AggregateEntry]) -> bytes:
         data += FIXED_FIELDS.pack(entry.key, reputation, size, round(entry.weight * WEIGHT_STEPS))
 
         name = entry.name.encode()
-        state = 2 * entry.num_updates + entry.is_established
+        state = HAS_EXCESS * bool(entry.num_excess_tokens) + 2 * entry.num_updates + entry.is_established
         state_and_name_bytes = state * NUM_NAME_SIZES + len(name)
-        proof = (entry.proven_tokens, entry.speed, entry.step)
-        for number in (entry.seq, entry.round, entry.num_tokens, *proof, state_and_name_bytes):
+        unused = (entry.proven_tokens, entry.speed, entry.step)
+        for number in (entry.seq, entry.round, entry.num_tokens, *unused, state_and_name_bytes):
             data += _encode_varint(number)
+        if entry.num_excess_tokens:
+            data += _encode_varint(entry.num_excess_tokens)
         data += name
     return bytes(data)
 
@@ -79,6 +84,12 @@ def _decode_entry(data: bytes, offset: int) -> tuple[AggregateEntry, int]:
     step, offset = _decode_varint(data, offset)
     state_and_name_bytes, offset = _decode_varint(data, offset)
     state, name_bytes = divmod(state_and_name_bytes, NUM_NAME_SIZES)
+    num_excess_tokens = 0
+    if state >= HAS_EXCESS:
+        state -= HAS_EXCESS
+        num_excess_tokens, offset = _decode_varint(data, offset)
+        if not num_excess_tokens:
+            raise InvalidData("an aggregate's entry must leave out an excess of 0 tokens")
     num_updates, is_established = divmod(state, 2)
     end = offset + name_bytes
     entry = AggregateEntry(
@@ -87,6 +98,7 @@ def _decode_entry(data: bytes, offset: int) -> tuple[AggregateEntry, int]:
         round=round_number,
         num_updates=num_updates,
         num_tokens=num_tokens,
+        num_excess_tokens=num_excess_tokens,
         name=data[offset:end].decode(),
         reputation=reputation,
         is_established=bool(is_established),

@@ -278,7 +278,7 @@ def _find_aggregate_problems(body: Update) -> Iterator[str]:
         yield "the keys of an aggregate must be strictly ascending"
     if body.proof is not None:
         yield "an aggregate must not have a proof, because its signer needs no invite"
-    if body.num_tokens != sum(entry.num_tokens for entry in body.aggregate):
+    if body.num_tokens != sum(entry.num_counted_tokens for entry in body.aggregate):
         yield "the tokens of an aggregate must be the total of its entries"
     for entry in body.aggregate:
         yield from _check_length("a guest's key", entry.key, ID_BYTES)
@@ -286,6 +286,7 @@ def _find_aggregate_problems(body: Update) -> Iterator[str]:
         yield from check_range("a guest's round", entry.round, 1, MAX_ROUNDS)
         yield from check_range("a guest's num_updates", entry.num_updates, 0, MAX_ENTRY_UPDATES)
         yield from check_range("a guest's num_tokens", entry.num_tokens, 0, MAX_TOKENS if entry.num_updates else 0)
+        yield from check_range("a guest's num_excess_tokens", entry.num_excess_tokens, 0, entry.num_tokens)
         yield from check_range("a guest's proven_tokens", entry.proven_tokens, 0, MAX_COUNTER)
         yield from check_range("a guest's speed", entry.speed, 0, MAX_TOKENS)
         yield from check_range("a guest's step", entry.step, 0, MAX_COUNTER)

@@ -307,14 +307,15 @@ class Manifest:
         return {key: tally.tip for key, tally in self.tallies.workers.items() if tally.tip is not None}
 
     def count_banned_tokens(self, banned: Set[bytes]) -> int:
-        """Return the tokens that these members and guests have in the sealed updates whose share is not 0.
+        """Return the budget that these members and guests have spent in the sealed updates whose share is not 0.
 
         The result is exact. If guests' tallies have been dropped, that takes one pass over the history for a new ban.
         """
         tallies = self.tallies
         num_tokens = sum(tallies.workers[key].num_counting_tokens for key in banned if key in tallies.workers)
         if not tallies.has_dropped_guests:
-            return num_tokens + sum(tallies.guests[key].num_counting_tokens for key in banned if key in tallies.guests)
+            guests = [tallies.guests[key] for key in banned if key in tallies.guests]
+            return num_tokens + sum(guest.num_counting_tokens - guest.num_excess_tokens for guest in guests)
 
         new_totals = {key: 0 for key in banned if key not in tallies.banned_guest_tokens}
         if new_totals:

@@ -306,7 +306,9 @@ class RecordSet:
         if not banned or self.budget_tokens is None:
             return 0
         num_unsealed = sum(credit.num_tokens for key, credit in self._unsealed_credit.items() if key in banned)
-        return self.manifest.count_banned_tokens(banned) + num_unsealed
+        entries = (entry for record in self.unsealed.values() if record.share for entry in record.body.aggregate or ())
+        num_excess = sum(entry.num_excess_tokens for entry in entries if entry.key in banned)
+        return self.manifest.count_banned_tokens(banned) + num_unsealed - num_excess
 
     @property
     def num_tokens(self) -> int:

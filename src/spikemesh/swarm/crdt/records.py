@@ -184,7 +184,8 @@ class AggregateEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True,
         round: The round that produced that update.
         num_updates: For how many updates the entry credits the guest, however many of their fragments have arrived.
             If it is 0, the entry only reports that the guest is no longer established.
-        num_tokens: The number of tokens that those updates count for, which may be fewer than the guest claims.
+        num_tokens: The tokens for which the entry credits the guest.
+        num_excess_tokens: How many of them exceed the limit for one key. They have no weight, and spend no budget.
         name: The guest's display name, cut to 32 bytes of UTF-8. It is untrusted text.
         reputation: A moving average of the scores of the guest's updates. It is near 0 for noise.
         is_established: Whether an update of the guest has been used, and none has failed screening since.
@@ -198,6 +199,7 @@ class AggregateEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True,
     round: int
     num_updates: int
     num_tokens: int
+    num_excess_tokens: int = 0
     name: str = ""
     reputation: float = 0.0
     is_established: bool = False
@@ -206,6 +208,11 @@ class AggregateEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True,
     proven_tokens: int = 0
     speed: int = 0
     step: int = 0
+
+    @property
+    def num_counted_tokens(self) -> int:
+        """The tokens that decide the guest's weight, and that count toward the budget."""
+        return self.num_tokens - self.num_excess_tokens
 
 
 class TimelineEnd(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -244,7 +251,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
         proof: The signer's invite, if it has one.
         aggregate: Set if the signer is an aggregator and the delta combines its guests' updates of one fragment. It is
             empty, except in the aggregate that ends a round. That one lists by ascending key the guests whose work is
-            in it or in the signer's aggregates since the last list, and `num_tokens` is the total of its entries.
+            in it or in the signer's aggregates since the last list, and `num_tokens` is the total that they count for.
         rollback_id: A number that changes whenever the admin rolls the model back, as of the start of the round. An
             unsealed update with an outdated one was trained on discarded weights, and does not count.
         weight: Multiplier of the delta, in units of `1 / WEIGHT_ONE`.

@@ -69,6 +69,7 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
         max_seq_lag: None of them follows an update whose sequence number is higher by more than this. It bounds the
             search for a new tip.
         max_step: The highest training step, even of an update that no longer counts.
+        num_excess_tokens: How many of a guest's `num_counting_tokens` have spent no budget.
     """
 
     latest: Update
@@ -91,6 +92,7 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
     num_tips: int = 0
     max_seq_lag: int = 0
     max_step: int = 0
+    num_excess_tokens: int = 0
 
     @property
     def num_counting_tokens(self) -> int:
@@ -106,7 +108,7 @@ class Tallies(msgspec.Struct, frozen=True):
         guests: The tally of each guest that an aggregate lists, by the guest's public key.
         page_delta_bytes: The total size of the distinct deltas on each page.
         has_dropped_guests: Whether `guests` has ever exceeded its limit, and so may be incomplete.
-        banned_guest_tokens: The exact tokens that each banned key has in the aggregates that count. This is a cache, to
+        banned_guest_tokens: The exact budget that each banned key has spent in the aggregates. This is a cache, to
             which `Manifest.count_banned_tokens` adds keys, and which `update_tallies` keeps up to date.
     """
 
@@ -136,7 +138,7 @@ def count_aggregated_tokens(totals: dict[bytes, int], entry: Entry, sign: int) -
     if entry.removal is None and entry.record.share > 0:
         for guest in entry.record.body.aggregate or ():
             if guest.key in totals:
-                totals[guest.key] += sign * guest.num_tokens
+                totals[guest.key] += sign * guest.num_counted_tokens
 
 
 def update_tallies(
@@ -159,7 +161,7 @@ def update_tallies(
         body = entry.record.body
         yield workers, _Booking(body.worker, entry, body, 1)
         for guest in body.aggregate or ():
-            yield guests, _Booking(guest.key, entry, body.narrow_to(guest), guest.num_updates)
+            yield guests, _Booking(guest.key, entry, body.narrow_to(guest), guest.num_updates, guest.num_excess_tokens)
 
     for entry in left:
         count_aggregated_tokens(banned_guest_tokens, entry, -1)
@@ -205,6 +207,7 @@ class _Booking(NamedTuple):
     entry: Entry
     update: Update
     num_updates: int
+    num_excess_tokens: int = 0
 
     @property
     def can_be_tip(self) -> bool:
@@ -227,7 +230,7 @@ class _Editor:
         self._copied = set[bytes]()  # The other tallies are still shared with `old`, and must not change.
 
     def add(self, booking: _Booking) -> None:
-        key, entry, update, _ = booking
+        key, entry, update, *_ = booking
         if key not in self.tallies:
             self.tallies[key] = Tally(latest=update, last_id=entry.record.id, last_position=entry.position)
         tally = self._edit(key)
@@ -250,7 +253,7 @@ class _Editor:
         _count(tally, booking, 1)
 
     def subtract(self, booking: _Booking) -> None:
-        key, entry, _, _ = booking
+        key, entry, *_ = booking
         if key not in self.tallies:  # This guest's tally was dropped.
             return
         tally = self._edit(key)
@@ -309,7 +312,7 @@ def _count(tally: Tally, booking: _Booking, sign: int) -> None:
         # A guest's tally that has started again from zero lacks the older aggregates, which may still be subtracted.
         return max(0, total + sign * amount)
 
-    _, entry, update, num_updates = booking
+    _, entry, update, num_updates, num_excess_tokens = booking
     if entry.removal is not None:
         tally.num_removed = shift(tally.num_removed, num_updates)
         return
@@ -321,7 +324,9 @@ def _count(tally: Tally, booking: _Booking, sign: int) -> None:
     if entry.record.share == 0:
         tally.num_discarded = shift(tally.num_discarded, num_updates)
         tally.num_discarded_tokens = shift(tally.num_discarded_tokens, update.num_tokens)
-    elif entry.record.share < FULL_SHARE:
+        return
+    tally.num_excess_tokens = shift(tally.num_excess_tokens, num_excess_tokens)
+    if entry.record.share < FULL_SHARE:
         tally.num_averaged = shift(tally.num_averaged, num_updates)
 
 

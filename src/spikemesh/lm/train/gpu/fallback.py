@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 import numpy as np
+import numpy.typing as npt
 import torch
 
 from spikemesh.errors import GpuLost, InsufficientMemory
@@ -52,7 +53,7 @@ class _OnGpu:
     def shape(self) -> tuple[int, ...]:
         return self.vector.shape
 
-    def __getitem__(self, span: slice, /) -> Floats:
+    def __getitem__(self, span: slice, /) -> npt.NDArray[np.float32]:
         with room.PRODUCTS_LOCK, explain_lost_gpu(self.device):
             return self.vector[span]
 
