@@ -95,6 +95,7 @@ class Code(StrEnum):
     SEALER_ROLE_LOST = auto()
     SEAL_FAILED = auto()
     SCORING_FAILED = auto()
+    NOBODY_TRAINS = auto()
     COHORT_CLOSED = auto()
     HARMFUL_GUESTS = auto()
     STEP_SHORTENED = auto()

@@ -110,6 +110,10 @@ def get_aggregator(node: Node) -> Aggregator:
     return node.extension.aggregator
 
 
+def count_unused_tokens(node: Node) -> int:
+    return sum(get_guest(node).account.report().unused.values())
+
+
 def get_obstacle(node: Node) -> Obstacle | None:
     """Return why a guest is paused, or None if it is not."""
     state = get_guest(node).state

@@ -427,10 +427,11 @@ class PublicSwarm:
         timers: list[asyncio.Task[float]] = []
 
         async def time_update(node: Node, update: Update) -> float:
-            pending = get_guest(node).pending
+            account = get_guest(node).account
+            fragment = (update.seq, update.fragment)
             start_s = loop.time()
             async with give_up_after(deadline_s - start_s):
-                await node.admission.wait_for(lambda: update not in pending.list_missing(node.ledger.records))
+                await node.admission.wait_for(lambda: fragment not in account.list_unmerged(node.ledger.records))
             return costs.publish_s + loop.time() - start_s + costs.rebase_s
 
         def start_timer(node: Node, record: Record) -> None:

@@ -340,7 +340,7 @@ class World:
         node = self.workers["witness"]
         while node.pid is not None:
             status = node.statistics()
-            is_active = status.sealers[0] == status.id and status.aggregator.num_recent_used > 0
+            is_active = status.sealers[0] == status.id and status.aggregator.num_recent_used_tokens > 0
             sample = take_sample(node.pid, node.folder.path, self.elapsed_s, status.num_records, is_active)
             self.samples.append(sample)
             with (self.root / "samples.jsonl").open("ab") as file:

@@ -191,7 +191,7 @@ class CardRun:
             state = worker.pause_reason.text if worker.pause_reason else worker.state
             parts.append(f"step {worker.step}, loss {worker.loss or 0:.3f}, {state}")
         if guest := statistics.guest:
-            parts.append(f"{guest.num_pending} pending, {guest.num_unused} unused {guest.last_reason}".strip())
+            parts.append(f"{guest.describe_sum()} {guest.last_reason}".strip())
         if aggregator := statistics.aggregator:
             parts.append(aggregator.outage or f"{aggregator.num_queued} queued, rounds of {aggregator.round_s:.0f} s")
         parts.append(f"peaks {format_bytes(peaks.card_bytes)} on the card and {format_bytes(peaks.host_bytes)}")

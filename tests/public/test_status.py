@@ -9,6 +9,7 @@ import pytest
 
 from spikemesh.run.admin.history import list_members
 from spikemesh.run.monitor.collect import collect_statistics
+from testbed.simulator.cluster import ROUND_TOKENS
 from testbed.simulator.guests import QuadraticModel, get_guest
 from tests.public.aggregator.test_aggregator import GUEST, join_guest
 from tests.public.guest.test_rounds import ROUND_S, make_genesis, start_guest
@@ -26,13 +27,15 @@ async def test_lost_updates_are_counted_after_restarts_and_by_other_nodes(mesh: 
         await mesh.stop(GUEST)
         await mesh.clock.sleep(2 * ROUND_S)
     guest = await join_guest(mesh, model)
+    await mesh.clock.sleep(4 * ROUND_S)
     stats = collect_statistics(guest.node).guest
-    assert (stats.num_submitted, stats.num_unused, stats.credit_in_s) == (2, 2, None)
+    assert (stats.num_submitted, stats.unused_tokens, stats.credit_in_s) == (2, {"lost": 2 * ROUND_TOKENS}, None)
 
     await asyncio.wait_for(guest.train(1), 8 * ROUND_S)
     await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=3 * ROUND_S)
     await mesh.seal()
-    assert collect_statistics(guest.node).guest.num_unused == 2
+    await mesh.clock.sleep(ROUND_S)
+    assert collect_statistics(guest.node).guest.unused_tokens == {"lost": 2 * ROUND_TOKENS}
     assert [member.num_unused for member in list_members(founder.ledger.records)] == [2, 0]
 
 
@@ -44,7 +47,7 @@ async def test_credit_comes_within_the_stated_time(mesh: Mesh, model: QuadraticM
     deadlines_s: dict[int, list[float]] = {}  # By the number of updates that had credit at the time.
     for _ in range(100):
         stats = collect_statistics(guest.node).guest
-        assert stats.num_unused == 0 and stats.num_submitted == stats.num_credited_updates + stats.num_pending
+        assert not stats.unused_tokens and stats.num_submitted == stats.num_credited_updates + stats.num_pending
         assert stats.credit_in_s <= 2 * ROUND_S
         now_s = mesh.clock.monotonic_s()
         deadlines_s.setdefault(stats.num_credited_updates, []).append(now_s + stats.credit_in_s)

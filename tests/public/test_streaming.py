@@ -113,7 +113,7 @@ async def test_fragments_take_turns_and_each_token_counts_once(
         later_tokens = sum(each.find_entry(guest.node.id).num_tokens for each in aggregates[5::3])
         assert later_tokens / STEP_TOKENS == pytest.approx(7 * count_steps_per_round(step_s), abs=2)
         statistics = describe_guest(get_guest(guest.node))
-        assert (statistics.num_credited_updates, statistics.num_unused) == (8, 0)
+        assert (statistics.num_credited_updates, statistics.num_unused_tokens) == (8, 0)
         assert guest.worker.rounds.num_completed == 8
         delay = get_guest(guest.node).outbox.newest.body.delay
         assert 1 / 8 / NUM_FRAGMENTS <= delay <= 1 / 8 / NUM_FRAGMENTS + 3 * step_s / ROUND_S
@@ -158,7 +158,7 @@ async def test_round_is_listed_although_its_last_cohort_is_empty(mesh: Mesh, mod
     await mesh.clock.sleep(2 * ROUND_S)
     first, listing = list_aggregates(founder)
     assert (first.aggregate, listing.counts, listing.num_tokens) == ((), {guest.node.id: 1}, 1)
-    assert get_guest(guest.node).sent.num_unused == 0
+    assert not get_guest(guest.node).account.report().unused
 
 
 @pytest.mark.parametrize("fields", [{"fragment": NUM_FRAGMENTS}, {"delta_bytes": 1000}, {"fragment": 0, "seq": 1}])
@@ -332,7 +332,7 @@ async def test_guest_saves_its_state_only_when_it_stops(mesh: Mesh, model: Quadr
     assert not list(states.iterdir()), "after a crash, that state would send the same changes again"
     await mesh.clock.sleep(2 * ROUND_S)
     statistics = describe_guest(get_guest(guest.node))
-    assert (statistics.num_credited_updates, statistics.num_unused) == (4, 0)
+    assert (statistics.num_credited_updates, statistics.num_unused_tokens) == (4, 0)
 
 
 async def test_guest_that_stops_twice_never_has_two_states(
@@ -470,7 +470,7 @@ async def test_killed_guest_sends_nothing_twice_and_contributes_again(
     assert [each.fragment for each in list_aggregates(founder)[-6:]] == [0, 1, 2] * 2
     statistics = describe_guest(get_guest(again.node))
     assert not statistics.notices
-    assert statistics.num_unused == 0
+    assert statistics.unused_tokens.keys() <= {"not saved"}
     assert statistics.num_credited_updates == len({update.seq for update in screened})
     assert last_signed in screened
 
@@ -605,7 +605,7 @@ async def test_guest_with_a_slow_uplink_sends_some_signs_of_every_fragment_in_ti
             aggregates = list_aggregates(aggregator)
             await guest.stop()
 
-    assert all(has_slot) and statistics.num_unused == 0
+    assert all(has_slot) and statistics.num_unused_tokens == 0
     assert guest.trainer.step >= 6 * round_s / step_s - 1, "it has never waited"
     all_bytes = Selection().count_bytes(num_coordinates // NUM_FRAGMENTS)
     assert all(all_bytes / 16 < update.delta_bytes < all_bytes / 3 for update in screened)

@@ -109,8 +109,10 @@ def finish(report: Report, part: str, run: CardRun, first_loss_bpb: float, round
     note = "the aggregator's rounds over those of the run. It stretches them after two slow rounds"
     report.record(f"{part}.stretch", run.longest_round_s / round_s, "ratio", note=note)
     guests = [run.statistics[guest.name].guest for guest in run.guests]
-    num_unused = sum(guest.num_unused for guest in guests if guest is not None)
-    report.record(f"{part}.unused", num_unused, "updates", note="that the aggregator has rejected")
+    num_unused = sum(
+        guest.num_unused_tokens - guest.unused_tokens.get("finished", 0) for guest in guests if guest is not None
+    )
+    report.record(f"{part}.unused", num_unused, "tokens", note="that were rejected or lost")
     for point in run.statistics[run.aggregator.name].validation_curve[-1:]:
         note = f"the aggregator's last point, after {point.num_tokens:,} tokens"
         report.record(f"{part}.validation", point.bits_per_byte, "bits per byte", note=note)

@@ -146,8 +146,9 @@ def compute_used_share(swarm: PublicSwarm, outcomes: Counter[Rejection | None]) 
     on_their_way = set(get_aggregator(swarm.aggregators[0]).queue.waiting)
     for guest in swarm.guests:
         guest_side = get_guest(guest.node)
-        missing = guest_side.pending.list_missing(swarm.aggregators[0].ledger.records)
-        on_their_way.update(record.body for record in guest_side.outbox.unsent if record.body in missing)
+        missing = guest_side.account.list_unmerged(swarm.aggregators[0].ledger.records)
+        unsent = (record.body for record in guest_side.outbox.unsent)
+        on_their_way.update(update for update in unsent if (update.seq, update.fragment) in missing)
     num_sent = sum(guest.num_fragments_sent for guest in swarm.guests)
     return outcomes[None] / (num_sent - len(on_their_way))
 

@@ -231,7 +231,7 @@ class StepHook:
 
     def count_step(self, report: StepReport) -> None:
         self._learner.count_step(report.num_tokens)
-        self._rounds.policy.note_step(self._worker.clock.monotonic_s() - self._step_start_s)
+        self._rounds.policy.note_step(self._worker.clock.monotonic_s() - self._step_start_s, report.num_tokens)
         self._estimate.count_step(report.num_tokens)
         self._worker.record_step(report)
 
@@ -286,7 +286,7 @@ class StepHook:
         # After any other result, the outer optimizer may lack the last update, which the model must keep.
         if job_result is JobResult.CONTINUE:
             self._learner.update_model()
-            self._rounds.policy.note_weights(self._rounds.records)
+            self._rounds.policy.note_weights(self._learner, self._rounds.records)
             self.is_publishing = False
         elif job_result is JobResult.SAVE_AND_STOP and self._learner.saves_state:
             self._rounds.save_progress({**self._learner.state(), **self._rounds.policy.state()})

@@ -116,7 +116,7 @@ class RoundPolicy(Protocol):
         """Note whether the loop trains under this policy, or is paused or finished."""
         return None
 
-    def note_step(self, duration_s: float) -> None:
+    def note_step(self, duration_s: float, num_tokens: int) -> None:
         return None
 
     def note_due(self, learner: Learner) -> bool:
@@ -131,7 +131,7 @@ class RoundPolicy(Protocol):
         """In a job, note that the local changes are discarded."""
         return None
 
-    def note_weights(self, records: RecordSet) -> None:
+    def note_weights(self, learner: Learner, records: RecordSet) -> None:
         """Note that the next step trains on the merged weights of `records`."""
         return None
 

@@ -60,12 +60,13 @@ class PublicExtension(Extension):
     async def hand_over(self) -> None:
         """Let a guest deliver its last update, and an aggregator publish its open cohorts."""
         await self.guest.flush(HAND_OVER_TIMEOUT_S)
+        await self.guest.save_account()
         if self.aggregator is not None and await self.aggregator.hand_over():
             async with give_up_after(HAND_OVER_TIMEOUT_S):
                 await self._node.wait_until_fetched()
 
     def statistics(self) -> Mapping[str, Any]:
-        if self._node.role == "guest":
+        if self._node.role == "guest" or (self._node.role == "banned" and self.guest.outbox.newest is not None):
             return {"guest": describe_guest(self.guest)}
         if self.aggregator is not None and self._node.context.is_sealer:
             return {"aggregator": describe_aggregator(self.aggregator, self._node)}

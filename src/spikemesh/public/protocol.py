@@ -27,10 +27,10 @@ Seconds = Annotated[float, Meta(ge=0, le=MAX_COUNTER)]
 
 
 class Rejection(StrEnum):
-    """Why an aggregator has not used an update. The guest puts this into words, so it shows no other node's text.
+    """Why a guest's work was not used. The guest puts this into words, so it shows no other node's text.
 
-    A new member counts as the guest's fault, unless the three sets below say otherwise. It needs words in `reasons.py`,
-    and a new minor version, because an older guest cannot decode a receipt that has it.
+    A new member may belong in the three sets below. It needs words in `reasons.py`, and a new minor version, because an
+    older node cannot decode a message that has it.
     """
 
     BANNED = "banned"
@@ -51,7 +51,15 @@ class Rejection(StrEnum):
     WITHHELD = "withheld"
     """The aggregator could not screen the cohort or publish the result, or even its shortest step was harmful."""
     LOST = "lost"
-    """An aggregator has taken the update, but no aggregate credits it. The guest finds this out by itself."""
+    """An aggregator has taken the update, but no aggregate credits it. The rest are never in a receipt."""
+    REMOVED = "removed"
+    """The aggregates with the credit no longer count, after a rollback, a retraction or a partition."""
+    OVER_LIMIT = "over the limit"
+    """The update has more tokens than one may have, because the admin has just lowered the budget."""
+    DISCARDED = "discarded"
+    """The guest has gone back to the merged weights before it sent the work, or could not send it."""
+    NOT_SAVED = "not saved"
+    """The guest's training has ended without saving the work that it had not sent."""
 
 
 BLAMELESS = frozenset({Rejection.ROLLED_BACK, Rejection.FINISHED})
@@ -60,8 +68,15 @@ BLAMELESS = frozenset({Rejection.ROLLED_BACK, Rejection.FINISHED})
 UNWANTED = frozenset({Rejection.BANNED, Rejection.ROLLED_BACK, Rejection.FINISHED})
 """The rejections of work that the run does not want. They do not lower the share of work that is used."""
 
-FAULTS = frozenset(Rejection) - BLAMELESS - {Rejection.SCALED_DOWN, Rejection.WITHHELD, Rejection.LOST}
+FAULTS = frozenset({Rejection.BANNED, Rejection.INVALID, Rejection.COPY, Rejection.LOW_REPUTATION, Rejection.HARMFUL})
 """The rejections that say something about the guest. `status` lists such guests, and they risk their slots."""
+
+
+class TokenReport(msgspec.Struct, frozen=True, array_like=True):
+    """The tokens that a guest has trained, and those that were not used. The others are credited or on their way."""
+
+    num_trained: Counter = 0
+    unused: dict[Rejection, Counter] = {}
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,13 +86,14 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     `start_time_s` is the Unix time at which the guest's node has started. It tells two copies of one folder apart.
     `aggregate_seq` is the number of the receiver's newest aggregate that the guest has. It tells a restored aggregator
     that it lacks some of its own. `was_downloaded` says that the receiver has begun to download this fragment before.
-    It tells a restarted aggregator that it may have used the fragment.
+    It tells a restarted aggregator that it may have used the fragment. `tokens` are only shown to the organizer.
     """
 
     record: EncodedRecord | None = None
     start_time_s: Seconds = 0.0
     aggregate_seq: Counter = 0
     was_downloaded: bool = False
+    tokens: TokenReport | None = None
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
@@ -101,6 +117,7 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True):
             this guest, which may then try another aggregator. "uninvited" if it needs an invite for one.
         due_s: For each fragment, when the guest should next hand it over, in seconds from now.
         max_bytes: How large all fragments of an update may be together, if they are to arrive in time.
+        round_s: The length of this aggregator's rounds, which it stretches if it is slow.
         outcomes: What has become of this guest's recent fragments, oldest first.
         follows_older_process: Whether this key's previous submission had an earlier `start_time_s`.
         num_aggregates: The number of aggregates that the sender has published. It shows how many the guest lacks.
@@ -111,6 +128,7 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True):
     state: SubmissionState
     due_s: Annotated[tuple[Seconds, ...], Meta(min_length=1, max_length=MAX_FRAGMENTS)]
     max_bytes: Size
+    round_s: Seconds = 0.0
     outcomes: Annotated[tuple[Outcome, ...], Meta(max_length=MAX_OUTCOMES)] = ()
     follows_older_process: bool = False
     num_aggregates: Counter = 0

@@ -52,8 +52,23 @@ REASONS = {
         "If this continues, tell the run's admin. The aggregator's log has the cause.",
     ),
     "lost": Reason(
-        "an aggregator has taken it, but it has not appeared in the model",
+        "an aggregator has taken it, but no aggregate credits it",
         "The aggregator may have stopped. If this continues, check your network, and tell the run's admin.",
+    ),
+    "removed": Reason(
+        "the run has gone back to a model without it",
+        "The admin has rolled the run back or retracted an aggregate, or two aggregators had lost contact.",
+    ),
+    "over the limit": Reason(
+        "it exceeds what one update may hold since the admin has lowered the budget",
+        "Later updates keep to that limit.",
+    ),
+    "discarded": Reason(
+        "this node has dropped it before it was sent",
+        "The log has the cause, such as a failed self-check or a cut of the learning rate.",
+    ),
+    "not saved": Reason(
+        "this node's training has ended before it could save it", "Stop the node with Ctrl-C or `spikemesh stop`."
     ),
 }
 """The words for each `Rejection`."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -13,10 +14,10 @@ from spikemesh.public.aggregator.aggregator import Aggregator
 from spikemesh.public.aggregator.slots import RECENT_TRIALS, count_regular_slots
 from spikemesh.public.guest.guest import Guest
 from spikemesh.public.guest.state import Training, Waiting
-from spikemesh.public.protocol import Rejection
+from spikemesh.public.protocol import Rejection, TokenReport
 from spikemesh.public.reasons import REASONS
-from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, ScreenedGuest
-from spikemesh.swarm.crdt import derive_aggregate_key
+from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, ScreenedGuest, TokenSum
+from spikemesh.swarm.crdt import RecordSet, derive_aggregate_key
 from spikemesh.swarm.node import Node
 from spikemesh.utils.units import format_count
 
@@ -26,42 +27,80 @@ MAX_LISTED = 16
 MIN_UNUSED_IN_A_ROW = 3
 """A guest is told once this many of its updates in a row were not used. Fewer can happen to any honest guest."""
 
+IDLE_ROUNDS = 3
+"""Another aggregator or a member counts as working for this long after its last update."""
+
 FLOOD_KEYS_PER_SLOT = 8
 MIN_FLOOD_KEYS = 256
 """If this many keys wait, in all and for each slot, they are more likely a flood than a crowd of volunteers."""
 
 
 def describe_guest(guest: Guest) -> GuestStatistics:
-    """Return what has become of a guest's updates."""
+    """Return what has become of a guest's work."""
     node = guest.node
     records = node.ledger.records
     credit = records.count_credit(node.id)
     entry = records.guests.get(node.id)
-    sent = guest.sent
-    has_run_resumed = sent.last_reason == Rejection.FINISHED and not records.is_budget_spent
+    report = guest.account.report()
+    outcomes = guest.outcomes
+    has_run_resumed = outcomes.last_reason == Rejection.FINISHED and not records.is_budget_spent
 
-    # `sent` forgets its updates when the node stops, so the totals come from the sequence numbers.
-    outbox = guest.outbox
-    aggregated_seq = records.find_max_seq(node.id)
-    last_seq = aggregated_seq
-    pending = set(sent.list_pending())
-    if outbox.newest is not None and outbox.newest.body.signer == node.id:
-        last_seq = max(aggregated_seq, outbox.newest.body.seq)
-        pending.update(record.body.seq for record in outbox.unsent)
-    num_pending = sum(seq > aggregated_seq for seq in pending)
-    num_unused = records.count_unused(node.id) + last_seq - aggregated_seq - num_pending
+    listed_seq = records.find_max_seq(node.id)
+    newest = guest.outbox.newest
+    signed_seq = newest.body.seq if newest is not None and newest.body.signer == node.id else 0
+    num_pending = len({fragment.seq for fragment in guest.account.list_unsettled() if fragment.seq > listed_seq})
     statistics = GuestStatistics(
-        num_credited_updates=credit.num_updates,
         num_credited_tokens=credit.num_tokens,
+        num_pending_tokens=_count_pending(report, credit.num_tokens),
+        unused_tokens=_sort_reasons(report.unused),
+        num_credited_updates=credit.num_updates,
         is_established=entry is not None and entry.is_established,
-        num_submitted=max(last_seq, credit.num_updates),  # An update with a late fragment is credited in two rounds.
+        # An update with a late fragment is credited in two rounds.
+        num_submitted=max(signed_seq, listed_seq, credit.num_updates),
         num_pending=num_pending,
         credit_in_s=_estimate_credit_in_s(guest, has_pending=num_pending > 0),
-        num_unused=max(num_unused, sent.num_unused),  # Only `sent` knows those that were scaled down to almost nothing.
-        num_unused_in_a_row=sent.num_unused_in_a_row,
-        last_reason="" if has_run_resumed else str(sent.last_reason or ""),
+        num_unused_in_a_row=outcomes.num_unused_in_a_row,
+        last_reason="" if has_run_resumed else str(outcomes.last_reason or ""),
     )
     return replace(statistics, notices=tuple(iter_guest_problems(statistics)))
+
+
+def _count_pending(report: TokenReport, num_credited: int) -> int:
+    """Return the tokens on their way. A report that an aggregator holds may be older than the credit."""
+    return max(0, report.num_trained - num_credited - sum(report.unused.values()))
+
+
+def _sort_reasons(unused: Mapping[Rejection, int]) -> dict[str, int]:
+    return {str(reason): num_tokens for reason, num_tokens in Counter(unused).most_common() if num_tokens}
+
+
+def _add_up_reports(reports: Mapping[bytes, TokenReport], records: RecordSet) -> TokenSum:
+    """Return the sum over all guests that are not banned."""
+    num_credited = 0
+    num_pending = 0
+    unused = Counter[Rejection]()
+    for key in (records.guests.keys() | reports.keys()) - records.roster.banned:
+        num_tokens = records.count_credit(key).num_tokens
+        report = reports.get(key, TokenReport())
+        num_credited += num_tokens
+        num_pending += _count_pending(report, num_tokens)
+        unused.update(report.unused)
+    if records.is_budget_spent:  # Guests no longer report.
+        unused[Rejection.FINISHED] += num_pending
+        num_pending = 0
+    return TokenSum(
+        num_credited_tokens=num_credited, num_pending_tokens=num_pending, unused_tokens=_sort_reasons(unused)
+    )
+
+
+def _is_idle(aggregator: Aggregator, node: Node) -> bool:
+    records = node.ledger.records
+    if aggregator.queue.slots.holders or records.is_budget_spent:
+        return False
+    updates = [tally.latest for tally in records.manifest.tallies.workers.values()]
+    updates += [record.body for record in records.unsealed.values()]
+    since_s = node.clock.time_s() - IDLE_ROUNDS * aggregator.schedule.round_s
+    return not any(update.time_s > since_s and update.signer != node.id for update in updates)
 
 
 def _estimate_credit_in_s(guest: Guest, *, has_pending: bool) -> float | None:
@@ -102,7 +141,7 @@ def describe_aggregator(aggregator: Aggregator, node: Node) -> AggregatorStatist
     num_sealed = sum(tally.num_updates for tally in records.list_tallies(aggregate_key))
     num_unsealed = sum(record.body.worker == aggregate_key for record in records.unsealed.values())
     log = aggregator.queue.log
-    reasons = (str(reason) for reason, _ in log.recent.most_common() if reason is not None)
+    unused = {str(reason): num_tokens for reason, num_tokens in log.recent.items() if reason is not None}
     statistics = AggregatorStatistics(
         num_guests=len(guests),
         num_established=sum(entry.is_established for key, entry in guests.items() if key not in records.roster.banned),
@@ -117,10 +156,13 @@ def describe_aggregator(aggregator: Aggregator, node: Node) -> AggregatorStatist
         num_aggregates=num_sealed + num_unsealed,
         round_s=aggregator.schedule.round_s,
         round_left_s=aggregator.schedule.compute_remaining_s(len(aggregator.schedule.fragments) - 1),
-        num_recent=math.ceil(log.recent.total() / records.num_fragments),
-        num_recent_used=math.ceil(log.recent[None] / records.num_fragments),
+        num_recent=math.ceil(log.num_recent_fragments / records.num_fragments),
+        num_recent_tokens=round(sum(log.recent.values())),
+        num_recent_used_tokens=round(log.recent.get(None, 0)),
         is_recent_established=log.is_recent_established,
-        main_reason=next(reasons, ""),
+        main_reason=max(unused, key=unused.__getitem__, default=""),
+        tokens=_add_up_reports(log.reports, records),
+        is_idle=_is_idle(aggregator, node),
         screened=tuple(screened),
         outage=aggregator.outage,
     )

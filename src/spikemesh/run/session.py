@@ -29,6 +29,7 @@ from spikemesh.run.monitor.announcer import Announcer
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.relay import RelayMonitor
 from spikemesh.run.monitor.sealing import SealingMonitor
+from spikemesh.run.monitor.site_problems import read_site_problems
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics
 from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.points import list_points
@@ -92,6 +93,7 @@ class NodeSession:
             can_generate=self.model.sample is not None,
             sealing=self.sealing.statistics(),
             hold=self._get_hold(),
+            site_notices=read_site_problems(self.folder.path),
             exit_in_s=self.exit_in_s,
             free_bytes=shutil.disk_usage(self.folder.path).free,
             max_mbit=self.config.max_mbit,

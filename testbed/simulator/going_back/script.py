@@ -19,6 +19,7 @@ from testbed.simulator.fixtures import GENESIS, peer_id
 from testbed.simulator.going_back.world import ADMIN, FIRST_GUEST, ROUND_S, Disk, World
 from testbed.simulator.guests import PUBLIC_GENESIS
 from testbed.simulator.history import InvariantViolation, expect
+from testbed.simulator.tokens import check_sum
 
 NUM_STEPS = 10
 HEALING_S = 900.0
@@ -60,6 +61,7 @@ class _History:
         self._numbers = [ADMIN, SEALER, MEMBER, *(GUESTS if world.genesis.is_public else [MEMBER + 1])]
         self._backups: dict[int, Disk] = {}
         self._old_pc: Disk | None = None
+        self._restored = set[int]()
         self._events = Counter[str]()
 
     async def run(self) -> Counter[str]:
@@ -89,6 +91,8 @@ class _History:
             await step()
             for node in world.nodes.values():
                 world.lineage.check_one_history(node.ledger.records)
+            for number in (world.nodes.keys() & GUESTS) - self._restored:  # A backup lacks the later steps.
+                check_sum(world, number)
 
         await self._end_faults()
         await self._check_progress()
@@ -126,6 +130,7 @@ class _History:
         for number in restored:
             await self._stop(number)
             world.insert_disk(number, world.copy_disk(self._backups[number]))
+            self._restored.add(number)
             role = {ADMIN: "admin", SEALER: "sealer"}.get(number, "guest" if number in GUESTS else "member")
             self._events[f"old backup of the {role}"] += 1
         if self._rng.random() < 0.7:

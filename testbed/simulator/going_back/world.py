@@ -6,12 +6,13 @@ import asyncio
 import copy
 import random
 import shutil
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
+from spikemesh.diloco.outer.result import StepReport
 from spikemesh.notices import Code, Notice
 from spikemesh.public.protocol import Rejection
 from spikemesh.run.recover.survey import survey
@@ -24,7 +25,7 @@ from spikemesh.utils.files.scratch import Blob
 from testbed.simulator.cluster import Cluster, ToyTrainer, make_virtual_volunteer
 from testbed.simulator.disk import MemoryStore
 from testbed.simulator.fixtures import INVITE, peer_id
-from testbed.simulator.guests import QuadraticModel, get_aggregator
+from testbed.simulator.guests import QuadraticModel, get_aggregator, get_guest
 from testbed.simulator.lineage import Lineage
 
 ROUND_S = 8.0
@@ -57,6 +58,8 @@ class World(Cluster):
         withholds_next: Whether the delta of the next update that any node signs is to be withheld.
         used_fragments: The guests' fragments in each aggregate, by its id.
         reported_forks: The keys of which some node has said that they have signed two histories.
+        trained_tokens: The tokens of all steps that each node has taken.
+        unsaved_tokens: Those of them that came between a guest's last fragment and a kill.
     """
 
     def __init__(self, scratch: Path, genesis: Genesis, seed: int) -> None:
@@ -68,6 +71,9 @@ class World(Cluster):
         self.lineage = Lineage()
         self.used_fragments = defaultdict[bytes, list[Update]](list)
         self.reported_forks = set[bytes]()
+        self.trained_tokens = Counter[int]()
+        self.unsaved_tokens = Counter[int]()
+        self._tokens_since_fragment = Counter[bytes]()
         self._scratch = scratch
         self._model = QuadraticModel()
         self._folders: dict[int, Path] = {}
@@ -126,17 +132,33 @@ class World(Cluster):
         await super().stop(ADMIN)
         return findings is not None
 
-    async def stop(self, number: int) -> None:
-        """Stop a node, and raise any error that has ended it before."""
+    async def stop(self, number: int, *, hand_over: bool = False) -> None:
+        """Kill a node unless it may `hand_over`, and raise any error that has ended it before."""
         await self.stop_training(number)
-        self.nodes.pop(number, None)
+        node = self.nodes.pop(number, None)
         running = self.running[number]
+        num_unsaved = self._tokens_since_fragment.pop(peer_id(number), 0)
+        if hand_over:
+            running.cancel()
+            await asyncio.wait([running])
+            await node.extension.hand_over()
+        else:
+            self.unsaved_tokens[number] += num_unsaved
         await super().stop(number)
         if not running.cancelled():
             running.result()
 
     def start_training(self, number: int) -> None:
         trainer = ToyTrainer(next(self._serials), self._model)
+        train_step = trainer.train_step
+
+        def train_and_count(progress: float) -> StepReport:
+            report = train_step(progress)
+            self.trained_tokens[number] += report.num_tokens
+            self._tokens_since_fragment[peer_id(number)] += report.num_tokens
+            return report
+
+        trainer.train_step = train_and_count
         step_s = ROUND_S / (trainer.inner_steps if number < FIRST_GUEST else GUEST_STEPS)
         worker = make_virtual_volunteer(self.nodes[number], trainer, self._folders[number], step_s=step_s)
         self._training[number] = asyncio.ensure_future(worker.run())
@@ -190,7 +212,17 @@ class World(Cluster):
             return stored
 
         ledger.insert = insert_and_note
-        if not self.genesis.is_public or node.extension.aggregator is None:
+        if not self.genesis.is_public:
+            return
+        guest = get_guest(node)
+        deliver = guest.deliver
+
+        async def deliver_and_note(record: Record, delta: Blob) -> None:
+            await deliver(record, delta)
+            del self._tokens_since_fragment[node.id]
+
+        guest.deliver = deliver_and_note
+        if node.extension.aggregator is None:
             return
         queue = get_aggregator(node).queue
         judge = queue.judge

@@ -28,12 +28,13 @@ from spikemesh.swarm.node import Node
 from testbed.simulator import VirtualClock
 from testbed.simulator.cluster import ROUND_TOKENS, make_budget_genesis
 from testbed.simulator.disk import MemoryBlobs
-from testbed.simulator.fixtures import make_update, peer_id
+from testbed.simulator.fixtures import STEP_TOKENS, make_update, peer_id
 from testbed.simulator.guests import (
     PUBLIC_GENESIS,
     STEP_SIZE,
     QuadraticModel,
     SimulatedGuest,
+    count_unused_tokens,
     get_aggregator,
     get_guest,
     get_obstacle,
@@ -142,7 +143,7 @@ async def test_guests_spread_over_the_aggregators_and_are_credited(mesh: Mesh, m
         assert {entry.key for aggregate in aggregates for entry in aggregate.aggregate or ()} == own_guests != set()
     for guest in guests:
         stats = collect_statistics(guest.node)
-        assert (stats.guest.num_credited_updates, stats.guest.num_unused, stats.num_own_tokens) == (5, 0, 30)
+        assert (stats.guest.num_credited_updates, stats.guest.num_unused_tokens, stats.num_own_tokens) == (5, 0, 30)
         assert stats.num_trained_updates == 5 * len(guests)
         assert stats.guest.is_established and not get_guest(guest.node).outbox.unsent
         assert not find_notices(stats)
@@ -157,7 +158,7 @@ async def test_guests_spread_over_the_aggregators_and_are_credited(mesh: Mesh, m
     await mesh.clock.sleep(0.1)
     assert all(get_aggregator(first).queue.is_established(guest.node.id) for guest in guests)
 
-    get_guest(guests[1].node).sent.last_reason = Rejection.FINISHED
+    get_guest(guests[1].node).outcomes.last_reason = Rejection.FINISHED
     assert not collect_statistics(guests[1].node).guest.last_reason, "the budget is not spent now"
 
     await mesh.decide(BanKey(guests[0].node.id))
@@ -377,7 +378,9 @@ async def test_guest_is_told_only_when_its_work_keeps_being_wasted(mesh: Mesh, m
     guest.signal = -1
     await guest.train(2)
     await mesh.clock.sleep(ROUND_S)
-    assert get_guest(guest.node).sent.num_unused == 2, "it learns the last outcome although it has stopped training"
+    assert count_unused_tokens(guest.node) == 2 * STEP_TOKENS, (
+        "it learns the last outcome although it has stopped training"
+    )
     assert not find_codes(guest.node)
     await guest.train(2)
     await mesh.clock.sleep(ROUND_S)

@@ -33,7 +33,7 @@ def test_share_of_used_work_is_recent_and_neither_a_flood_nor_a_demotion_hides_i
         for key in KEYS[:MAX_NEW_KEYS]:
             log.add(replace(update, signer=key), None if key[-1] % 2 else Rejection.INVALID)
         log.end_round()
-    assert log.recent == {None: 1, Rejection.HARMFUL: 1}
+    assert log.recent == {None: update.num_tokens, Rejection.HARMFUL: update.num_tokens}
     for _ in range(RECENT_ROUNDS):
         log.end_round()
     assert not log.recent

@@ -19,16 +19,17 @@ from spikemesh.public.aggregator.publishing import Publisher
 from spikemesh.public.aggregator.slots import TRIAL_ROUNDS
 from spikemesh.public.guest.choice import rank_aggregators
 from spikemesh.public.guest.guest import Guest
-from spikemesh.public.guest.sent_updates import SentUpdates
 from spikemesh.public.protocol import Rejection, Submission, send_submission
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import find_notices
 from spikemesh.run.monitor.metrics import list_metrics
 from spikemesh.swarm.node import Node
+from testbed.simulator.cluster import ROUND_TOKENS
 from testbed.simulator.fixtures import peer_id
 from testbed.simulator.guests import (
     PUBLIC_GENESIS,
     QuadraticModel,
+    count_unused_tokens,
     get_aggregator,
     get_guest,
 )
@@ -98,18 +99,7 @@ async def test_guest_leaves_an_aggregator_that_wastes_its_updates_in_silence(
     await asyncio.wait_for(guest.train(9), 14 * ROUND_S)
     await mesh.clock.sleep(2 * ROUND_S)
     assert guest.num_used >= (9 if fault == "cannot download" else 3)
-    assert get_guest(guest.node).sent.num_unused == 9 - guest.num_used
-
-
-def test_late_aggregate_corrects_the_count_of_unused_updates() -> None:
-    outcomes = []
-    sent = SentUpdates(lambda seq, founder, rejection: outcomes.append((seq, rejection)))
-    for seq in (1, 2, 3):
-        sent.add(seq, b"aggregator", deadline_s=seq)
-    sent.expire(2.5)
-    sent.credit(num_credited=1, max_seq=2)
-    assert outcomes == [(1, Rejection.LOST), (2, Rejection.LOST), (2, None)]
-    assert sent.num_unused == 1 and sent.is_waiting
+    assert count_unused_tokens(guest.node) == (9 - guest.num_used) * ROUND_TOKENS
 
 
 async def test_guest_whose_work_no_aggregator_uses_pauses_and_resumes_by_itself(
@@ -134,7 +124,7 @@ async def test_aggregator_names_a_harmful_key_with_the_command_to_ban_it(mesh: M
     guest = await join_guest(mesh, model)
     with reject_all(founder, Rejection.HARMFUL):
         await guest.submit()
-        await mesh.wait_until(lambda: get_guest(guest.node).sent.last_reason is Rejection.HARMFUL, timeout_s=10)
+        await mesh.wait_until(lambda: get_guest(guest.node).outcomes.last_reason is Rejection.HARMFUL, timeout_s=10)
     (notice,) = mesh.find_events(0, Code.HARMFUL_GUESTS)
     assert notice.level == "warning" and f"admin ban FOLDER {guest.node.id.hex()}" in notice.hint
 
@@ -151,7 +141,7 @@ async def test_lost_messages_cost_no_updates_and_rarely_move_a_guest(mesh: Mesh,
     await asyncio.gather(*(guest.train(20) for guest in guests))
     await mesh.clock.sleep(4 * ROUND_S)
     for guest in guests:
-        assert guest.num_used >= 19 and get_guest(guest.node).sent.num_unused == 20 - guest.num_used
+        assert guest.num_used >= 19 and count_unused_tokens(guest.node) == (20 - guest.num_used) * ROUND_TOKENS
         signers = [aggregate.signer for aggregate in list_aggregates(first) if guest.node.id in aggregate.counts]
         assert sum(earlier != later for earlier, later in pairwise(signers)) <= 2
 
@@ -189,13 +179,13 @@ async def test_guest_and_aggregator_report_updates_with_a_negligible_weight(
 ) -> None:
     founder = await mesh.join(0, screening=model.screening)
     guest = await start_guest(mesh, model, tmp_path, step_s=ROUND_S / 8)
-    sent = get_guest(guest.node).sent
+    outcomes = get_guest(guest.node).outcomes
     with monkeypatch.context() as patch:
         patch.setattr("spikemesh.public.screening.cohort.MAX_SIZE_RATIO", 0.1)
         patch.setattr("spikemesh.public.screening.cohort.MIN_SIZE_LIMIT", 0.0)
         await mesh.clock.sleep(14 * ROUND_S)
-    assert sent.last_reason == Rejection.SCALED_DOWN and sent.num_unused_in_a_row >= 10
+    assert outcomes.last_reason == Rejection.SCALED_DOWN and outcomes.num_unused_in_a_row >= 10
     assert get_aggregator(founder).queue.log.recent.keys() == {Rejection.SCALED_DOWN}
     assert guest.worker.statistics().state == "training"
     await mesh.clock.sleep(3 * ROUND_S)
-    assert sent.num_unused_in_a_row == 0
+    assert outcomes.num_unused_in_a_row == 0

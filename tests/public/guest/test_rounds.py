@@ -282,7 +282,7 @@ async def test_guest_starts_again_after_a_rollback(mesh: Mesh, model: QuadraticM
     await mesh.decide(Rollback(next(iter(founder.ledger.records)).id))
     await mesh.wait_until(lambda: guest.trainer.num_resets == 1, timeout_s=3)
     await guest.wait_for_credit(mesh)
-    assert get_guest(guest.node).sent.num_unused == 0
+    assert get_guest(guest.node).account.report().unused.keys() == {"removed", "rolled back"}
 
 
 async def test_guest_that_becomes_a_member_publishes_its_long_round(

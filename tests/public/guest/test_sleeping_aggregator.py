@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from testbed.simulator.guests import QuadraticModel, get_guest, get_obstacle
+from testbed.simulator.guests import QuadraticModel, count_unused_tokens, get_obstacle
 from tests.public.aggregator.test_aggregator import GUEST
 from tests.public.guest.test_rounds import ROUND_S, make_genesis, start_guest
 from tests.swarm.node.mesh import Mesh
@@ -45,7 +45,7 @@ async def test_guests_pause_for_a_night_and_resume_promptly(
         await asyncio.gather(*(guest.wait_for_credit(mesh) for guest in guests))
     for guest in guests:
         assert guest.num_lost_steps <= (2 * ROUND_S if is_killed else 0)
-        assert bool(get_guest(guest.node).sent.num_unused) == bool(guest.num_lost_steps)
+        assert bool(count_unused_tokens(guest.node)) == bool(guest.num_lost_steps)
 
 
 @pytest.mark.genesis(replace(make_genesis(), round_s=2.0))

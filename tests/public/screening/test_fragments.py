@@ -137,8 +137,19 @@ def test_a_guest_earns_the_mean_over_all_fragments_once(claims: dict[int, list[i
     assert [entry.key for entry in entries] == sorted(map(make_key, claims))
     for entry in entries:
         assert entry.num_updates == 1
-        assert 0 <= entry.num_tokens - sum(claims[int.from_bytes(entry.key)]) / NUM_FRAGMENTS < 1
+        assert entry.num_tokens == sum(claims[int.from_bytes(entry.key)]) // NUM_FRAGMENTS
     assert not credit
+
+
+@given(st.lists(st.lists(st.integers(1, 1000), min_size=1, max_size=NUM_FRAGMENTS)))
+def test_rounding_never_adds_up_to_a_token(rounds: list[list[int]]) -> None:
+    credit = RoundCredit(NUM_FRAGMENTS)
+    num_credited = 0
+    for tokens in rounds:
+        credit = credit.copy()
+        credit.add(make_entry(0, num_tokens) for num_tokens in tokens)
+        num_credited += credit.take_list({})[0].num_tokens
+    assert num_credited == sum(map(sum, rounds)) // NUM_FRAGMENTS
 
 
 def test_guests_that_do_not_fit_wait_for_the_next_list() -> None:

@@ -84,7 +84,9 @@ def test_advice_if_screening_has_prevented_the_spike(reason: str, is_advised: bo
         validation_curve=[],
         changes=[SettingsChange(number=1, num_tokens=250, text="", old_learning_rate=0.02)],
         learning_rate=2.0,
-        aggregator=AggregatorStatistics(num_recent=20, num_recent_used=2, main_reason=reason),
+        aggregator=AggregatorStatistics(
+            num_recent=20, num_recent_tokens=2000, num_recent_used_tokens=200, main_reason=reason
+        ),
         num_tokens=300,
         num_banned_tokens=0,
     )

@@ -15,7 +15,7 @@ import pytest
 
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, ScreenedGuest
+from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, ScreenedGuest, TokenSum
 from spikemesh.run.monitor.statistics import (
     BucketStatistics,
     DatasetStatistics,
@@ -62,12 +62,18 @@ def make_worst_case_statistics(time_s: float) -> NodeStatistics:
         invite=name,
         sealing=make_troubled_sealing(name),
         guest=GuestStatistics(
-            num_credited_updates=21, num_credited_tokens=10**9, num_submitted=30, num_unused=9, last_reason="copy"
+            num_credited_updates=21,
+            num_credited_tokens=10**9,
+            num_submitted=30,
+            num_pending_tokens=5000,
+            unused_tokens={"lost": 700, "copy": 20},
         ),
         aggregator=AggregatorStatistics(
             num_guests=200,
             num_recent=40,
-            num_recent_used=36,
+            num_recent_tokens=4000,
+            num_recent_used_tokens=3600,
+            tokens=TokenSum(num_credited_tokens=900, num_pending_tokens=50, unused_tokens={"lost": 7, "harmful": 2}),
             main_reason="low reputation",
             screened=(ScreenedGuest(id=AUTHOR, name="\x1b[2J\n", reputation=-0.75, num_rejected=5, reason="empty"),),
         ),
@@ -125,7 +131,10 @@ def test_output_wraps_without_truncation(
         "2.00epochs",
         "3.00MB",
         "21updates",
-        "90%of40recentupdatesfromnewguests(maincause:lowreputation)",
+        "1,000,005,720trained=1,000,000,000credited+5,000ontheirway+720notused",
+        "700tokensofworkdidnotcount,becauseanaggregatorhastakenit",
+        "959trained=900credited+50ontheirway+9notusednotused:7lost,2harmful",
+        "90%of4krecenttokensfromnewguests(maincause:lowreputation)",
         "-0.75",
         "[/red]" + "W" * 26,
         "risenfrom1.443bpbto2.885bpb",

@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -19,7 +20,9 @@ from playwright.sync_api import Locator, Page, expect
 
 import spikemesh
 from spikemesh.lm.registry import FAMILIES_VARIABLE
-from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics
+from spikemesh.notices import Code, Notice
+from spikemesh.public.status import iter_aggregator_problems
+from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, TokenSum
 from spikemesh.run.monitor.statistics import SettingsChange, ValidationPoint, write_statistics
 from spikemesh.ui.dashboard import serve_dashboard, write_report
 from spikemesh.ui.demo.processes import LocalSwarm
@@ -160,7 +163,7 @@ def test_page_shows_the_sealers_and_warns_without_hiding_the_activity(page: Page
 
 
 def test_guest_sees_its_credit_and_aggregator_its_rounds(page: Page, finished_run: Path, tmp_path: Path) -> None:
-    guest = GuestStatistics(num_submitted=3, num_pending=1, num_unused=2, credit_in_s=40.0)
+    guest = GuestStatistics(num_submitted=3, num_pending=1, credit_in_s=40.0)
     aggregator = AggregatorStatistics(
         num_aggregates=7, round_s=300.0, round_left_s=20.0, num_slots=5, num_taken_slots=4, num_waiting=3
     )
@@ -170,7 +173,7 @@ def test_guest_sees_its_credit_and_aggregator_its_rounds(page: Page, finished_ru
         with folder_lock(tmp_path):
             open_details(page, url)
             expect(get_fact(page, "Next credit")).to_contain_text("within 40 s")
-            expect(get_fact(page, "Lost or rejected")).to_have_text("2")
+            expect(get_fact(page, "Updates on their way")).to_have_text("1")
             expect(get_fact(page, "Round")).to_have_text("5 min ends in 20 s")
             expect(get_fact(page, "Aggregates published")).to_have_text("7")
             expect(get_fact(page, "Slots taken")).to_have_text("4 of 5 3 waiting")
@@ -180,6 +183,35 @@ def test_guest_sees_its_credit_and_aggregator_its_rounds(page: Page, finished_ru
             check_accessibility(page)
         expect(get_fact(page, "Next credit")).not_to_contain_text("within")
         expect(get_fact(page, "Round")).to_have_text("5 min")
+
+
+def test_first_view_has_the_sum_of_a_volunteers_tokens(page: Page, tmp_path: Path) -> None:
+    guest = GuestStatistics(num_credited_tokens=191_092, num_pending_tokens=3_276, unused_tokens={"lost": 20_000})
+    write_statistics(tmp_path, replace(make_statistics(), guest=guest, time_s=time.time()))
+    with serve_dashboard(tmp_path) as url, folder_lock(tmp_path):
+        page.goto(url)
+        expect(page.locator("#now #token-sum dd")).to_have_text(["214,368", "191,092", "3,276", "20,000"])
+        expect(page.locator("#unused")).to_contain_text("20,000 were not used, because they were sent but never")
+        check_accessibility(page)
+
+
+def test_organizers_first_view_is_green_only_while_work_is_used(page: Page, tmp_path: Path) -> None:
+    def expect_view(text: str, color: str, site_notices: tuple[Notice, ...] = (), **fields: Any) -> None:
+        aggregator = AggregatorStatistics(tokens=TokenSum(num_credited_tokens=900), **fields)
+        aggregator = replace(aggregator, notices=tuple(iter_aggregator_problems(aggregator)))
+        stats = replace(make_statistics(), role="aggregator", worker=None, aggregator=aggregator)
+        write_statistics(tmp_path, replace(stats, sealers=(stats.id,), site_notices=site_notices, time_s=time.time()))
+        expect(page.locator("#now")).to_contain_text(text)
+        expect(page.locator("#now")).to_have_attribute("style", f"--level: var(--{color});")
+
+    failure = Notice.warning(Code.SITE_FAILED, "could not publish the site")
+    with serve_dashboard(tmp_path) as url, folder_lock(tmp_path):
+        page.goto(url)
+        expect_view("Nobody is training", "idle", is_idle=True)
+        expect_view("all of their recent work has gone unused", "warning", num_recent=8, num_recent_tokens=800)
+        expect_view("Could not publish the site", "warning", (failure,))
+        check_accessibility(page)
+        expect_view("Work used95.0 %", "ok", num_recent=8, num_recent_tokens=800, num_recent_used_tokens=760)
 
 
 def test_attached_model_shows_its_own_loss_and_warns_when_it_rises(page: Page, tmp_path: Path) -> None:

@@ -11,12 +11,13 @@ from msgspec.structs import replace
 
 from spikemesh.notices import Code, Notice
 from spikemesh.public.guest.state import Obstacle
+from spikemesh.public.protocol import Rejection
 from spikemesh.public.reasons import describe_pause
 from spikemesh.run.monitor.event_log import log_event
 from spikemesh.run.monitor.statistics import write_statistics
 from spikemesh.run.pause import Pause, write_pause
 from spikemesh.ui.dashboard.state import StateReader
-from spikemesh.ui.dashboard.volunteer import PAUSES, STEPS_OF_STARTING, Activity
+from spikemesh.ui.dashboard.volunteer import PAUSES, STEPS_OF_STARTING, UNUSED, Activity
 from spikemesh.utils.files.lock import folder_lock
 from tests.ui.demo.statistics import make_statistics
 
@@ -52,6 +53,11 @@ def test_every_reason_to_pause_has_its_own_plain_sentence(tmp_path: Path) -> Non
     assert not any(activity.is_working or "at the moment" in activity.text for activity in activities)
     for activity in (*activities, *PAUSES.values(), *STEPS_OF_STARTING.values()):
         assert not JARGON.search(re.sub("`.*?`", "", f"{activity.text} {activity.advice}"))
+
+
+def test_every_reason_for_unused_tokens_has_plain_words() -> None:
+    assert UNUSED.keys() == set(Rejection) - {Rejection.SCALED_DOWN}, "such tokens are credited"
+    assert not any(map(JARGON.search, UNUSED.values()))
 
 
 def test_a_pause_is_shown_before_the_trainer_has_noticed_it(tmp_path: Path) -> None:

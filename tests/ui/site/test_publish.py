@@ -19,6 +19,7 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.config.site_config import DEFAULT_PROMPTS
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import get_admin_key_folder
+from spikemesh.run.monitor.site_problems import read_site_problems
 from spikemesh.ui.dashboard.public_samples import read_answers
 from spikemesh.ui.site import upkeep
 from spikemesh.ui.site.folder import PAGE, get_site_path, refresh_site
@@ -116,10 +117,13 @@ def test_page_follows_the_run_through_an_outage_and_a_rollback(
         wait_until(take_host_down, lambda: notices)
         second = add_update(folder, 2, make_noise(folder, 0.01, 2), num_tokens=200)
         wait_until(lambda: Code.SITE_FAILED in [notice.code for notice in notices], lambda: notices)
+        (problem,) = read_site_problems(folder.path)
+        assert problem.text == "could not publish the site" and "Its output is in" in problem.hint
         (tmp_path / "down").rename(host)
         wait_for_page(lambda state: list_sampled_tokens(state) == [[100, 300]] * len(DEFAULT_PROMPTS))
         wait_for_page(lambda state: [row[2:] for row in state["ranking"]["workers"]] == [[200, 200], [100, 100]])
         wait_until(lambda: notices[-1].code == Code.SITE_PUBLISHED, lambda: notices)
+        assert not read_site_problems(folder.path)
 
         listen(STOPPED)
         wait_for_page(lambda state: not state["public"]["is_running"])

@@ -6,7 +6,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from spikemesh.public.protocol import FAULTS, MAX_OUTCOMES, UNWANTED, Outcome, Rejection
+from spikemesh.public.protocol import FAULTS, MAX_OUTCOMES, UNWANTED, Outcome, Rejection, TokenReport
 from spikemesh.swarm.crdt import Update
 
 MAX_LOGGED_KEYS = 4096
@@ -29,6 +29,7 @@ class _Judged(NamedTuple):
     key: bytes
     is_established: bool
     rejection: Rejection | None
+    num_tokens: float
 
 
 class GuestLog:
@@ -36,19 +37,25 @@ class GuestLog:
 
     Attributes:
         screened: The keys whose updates were rejected for one of `FAULTS`, the most recent one last.
-        recent: How often each outcome has occurred in the last `RECENT_ROUNDS`. None stands for a used update. This
-            counts fragments, because tokens are only a claim.
+        reports: What each guest has last said about its tokens. It is only shown.
+        recent: The tokens of each outcome in the last `RECENT_ROUNDS`, including those that guests report as lost.
+            None stands for the used ones.
+        num_recent_fragments: The number of outcomes behind `recent`.
         is_recent_established: Whether `recent` covers only the keys that were established at some time in those rounds.
             It does if there are any, so that a flood of keys does not change it.
     """
 
-    def __init__(self, is_established: Callable[[bytes], bool]) -> None:
+    def __init__(self, is_established: Callable[[bytes], bool], num_fragments: int = 1) -> None:
         self._is_established = is_established
+        self._num_fragments = num_fragments
+        self.reports: dict[bytes, TokenReport] = {}
         self._outcomes: dict[bytes, tuple[Outcome, ...]] = {}
+        self._newly_lost = Counter[bytes]()  # The tokens that guests have reported as lost during this round.
         self.screened: dict[bytes, ScreenedKey] = {}
         self._start_times_s: dict[bytes, float] = {}
         self._rounds = deque([list[_Judged]()], maxlen=RECENT_ROUNDS)
-        self.recent = Counter[Rejection | None]()
+        self.recent: dict[Rejection | None, float] = {}
+        self.num_recent_fragments = 0
         self.is_recent_established = False
 
     def swap_start_time(self, key: bytes, start_time_s: float) -> float:
@@ -60,18 +67,25 @@ class GuestLog:
         return previous_s
 
     def end_round(self) -> None:
+        for key, num_tokens in self._newly_lost.items():
+            self._add_recent(key, Rejection.LOST, num_tokens)
+        self._newly_lost.clear()
         updates = [judged for cohort in self._rounds for judged in cohort]
         established = {judged.key for judged in updates if judged.is_established}
         if established:
             updates = [judged for judged in updates if judged.key in established]
-        self.recent = Counter(judged.rejection for judged in updates)
+        self.recent = {}
+        for judged in updates:
+            self.recent[judged.rejection] = self.recent.get(judged.rejection, 0.0) + judged.num_tokens
+        self.num_recent_fragments = len(updates)
         self.is_recent_established = bool(established)
         self._rounds.append([])
 
     def forget_recent(self) -> None:
         """Start `recent` afresh, so that it shows whether the admin's change has helped."""
         self._rounds = deque([list[_Judged]()], maxlen=RECENT_ROUNDS)
-        self.recent = Counter()
+        self.recent = {}
+        self.num_recent_fragments = 0
 
     def get_outcomes(self, key: bytes) -> tuple[Outcome, ...]:
         return self._outcomes.get(key, ())
@@ -85,10 +99,23 @@ class GuestLog:
             del self._outcomes[next(new_keys, next(iter(self._outcomes)))]
         if rejection not in FAULTS and update.signer in self.screened:
             self.screened[update.signer] = self.screened[update.signer]._replace(is_current=False)
-        if rejection not in UNWANTED:
-            self._rounds[-1].append(_Judged(update.signer, self._is_established(update.signer), rejection))
+        if rejection not in UNWANTED and rejection is not Rejection.LOST:  # Its guest reports whether it is.
+            self._add_recent(update.signer, rejection, update.num_tokens / self._num_fragments)
         if rejection is not None:
             self.count_rejection(update, rejection)
+
+    def add_report(self, key: bytes, report: TokenReport) -> None:
+        """Keep the report of a guest with a slot. Only the guest knows what a killed aggregator has lost."""
+        earlier = self.reports.pop(key, report)
+        self.reports[key] = report
+        if len(self.reports) > MAX_LOGGED_KEYS:
+            del self.reports[next(iter(self.reports))]
+        num_lost = report.unused.get(Rejection.LOST, 0) - earlier.unused.get(Rejection.LOST, 0)
+        if num_lost > 0:
+            self._newly_lost[key] += num_lost
+
+    def _add_recent(self, key: bytes, rejection: Rejection | None, num_tokens: float) -> None:
+        self._rounds[-1].append(_Judged(key, self._is_established(key), rejection, num_tokens))
 
     def count_rejection(self, update: Update, rejection: Rejection) -> None:
         if rejection not in FAULTS:

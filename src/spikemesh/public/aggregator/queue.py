@@ -111,7 +111,7 @@ class GuestQueue:
         self._closing = set[tuple[bytes, int]]()  # The keys and the fragment of the cohort that is closing.
         self.downloading: dict[bytes, Update] = {}
         self.cohorts: list[dict[bytes, QueuedUpdate]] = [{} for _ in schedule.fragments]
-        self.log = GuestLog(self.is_established)
+        self.log = GuestLog(self.is_established, len(schedule.fragments))
 
     def is_established(self, key: bytes) -> bool:
         entry = self._get_guests().get(key)
@@ -185,6 +185,8 @@ class GuestQueue:
         if receipt.is_refusal:
             others = self._peers.list_own_addresses(ledger.records.sealers_in_turn[:MAX_OTHER_AGGREGATORS])
             receipt = replace(receipt, other_aggregators=tuple(map(to_peer_info, others)))
+        elif submission.tokens is not None and key in self.slots.holders:
+            self.log.add_report(key, submission.tokens)
         previous_s = self.log.swap_start_time(key, submission.start_time_s)
         return replace(receipt, follows_older_process=previous_s < submission.start_time_s)
 
@@ -221,7 +223,7 @@ class GuestQueue:
         if not self.slots.take(key) or self._count_next_cohort(index) >= MAX_AGGREGATE_ENTRIES:
             return self._make_receipt(key, "full")
         if self._may_be_merged(update, was_downloaded):
-            self.log.add(update, Rejection.WITHHELD)
+            self.log.add(update, Rejection.LOST)
             return self._make_receipt(key, "judged")
         self._num_attempts[index][key] += 1
         self.downloading[key] = update
@@ -266,6 +268,7 @@ class GuestQueue:
             state=state,
             due_s=appointment.due_s,
             max_bytes=appointment.max_bytes,
+            round_s=self._schedule.round_s,
             outcomes=outcomes,
             num_aggregates=count_aggregates(self._context.ledger.records, self._context.identity.id),
         )

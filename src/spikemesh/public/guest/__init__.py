@@ -7,5 +7,5 @@ Modules:
     outbox: Keeps the last update until an aggregator has downloaded it.
     contact: Finds the aggregators, and sends a submission to one of them.
     choice: Which aggregator to ask first, and when to pause because no update is used.
-    sent_updates: What has become of the delivered updates.
+    account: Where each trained token is: credited, on its way, or not used.
 """

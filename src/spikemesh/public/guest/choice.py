@@ -25,6 +25,35 @@ def rank_aggregators(aggregators: Iterable[bytes], guest: bytes) -> list[bytes]:
     return sorted(aggregators, key=lambda aggregator: blake3(aggregator + guest).digest())
 
 
+class RecentOutcomes:
+    """Groups the outcomes of fragments into updates. An update is unused if most of its fragments are.
+
+    Attributes:
+        num_unused_in_a_row: How many updates were not used since the last one that was.
+        last_reason: Why the last unused update was not used.
+    """
+
+    def __init__(self, num_fragments: int) -> None:
+        self._num_fragments = num_fragments
+        self._fragments: list[Rejection | None] = []
+        self.num_unused_in_a_row = 0
+        self.last_reason: Rejection | None = None
+
+    def add(self, rejection: Rejection | None) -> bool:
+        """Note that a fragment was used, or why it was not. Return whether that completes an update."""
+        self._fragments.append(rejection)
+        if len(self._fragments) < self._num_fragments:
+            return False
+        reasons = Counter(filter(None, self._fragments))
+        self._fragments = []
+        if reasons.total() > self._num_fragments / 2:
+            self.num_unused_in_a_row += 1
+            self.last_reason = max(reasons, key=reasons.__getitem__)
+        else:
+            self.num_unused_in_a_row = 0
+        return True
+
+
 class AggregatorChoice:
     """What the guest with the key `guest` has learned about the aggregators."""
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Collection
 
 from spikemesh.errors import InvalidData, OtherProtocol, PeerRefused, PeerUnreachable
-from spikemesh.public.protocol import Receipt, Submission, send_submission
+from spikemesh.public.protocol import Receipt, Submission, TokenReport, send_submission
 from spikemesh.swarm.crdt import Record, derive_aggregate_key
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.gossip import REDIAL_TIMEOUT_S
@@ -52,7 +52,9 @@ class Contact:
         peers = map(self._node.peers.get, self._node.ledger.roster.sealers)
         return any(peer is not None and peer.has_other_protocol for peer in peers)
 
-    async def ask(self, aggregator: bytes, record: Record | None, *, was_downloaded: bool = False) -> Receipt | None:
+    async def ask(
+        self, aggregator: bytes, record: Record | None, tokens: TokenReport, *, was_downloaded: bool = False
+    ) -> Receipt | None:
         """Offer an update to an aggregator, or only check in. Return None if it refuses or does not answer."""
         tip = self._node.ledger.records.get_tip(derive_aggregate_key(aggregator))
         submission = Submission(
@@ -60,6 +62,7 @@ class Contact:
             start_time_s=self._start_time_s,
             aggregate_seq=0 if tip is None else tip.seq,
             was_downloaded=was_downloaded,
+            tokens=tokens,
         )
         if self._node.context.has_started.is_set():
             receipt = await self._ask_peer(aggregator, submission)

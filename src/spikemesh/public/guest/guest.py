@@ -15,12 +15,19 @@ from typing import NamedTuple
 
 from spikemesh.errors import DuplicateKey, OtherProtocol, PeerUnreachable
 from spikemesh.notices import Code, Notice
-from spikemesh.public.guest.choice import AggregatorChoice
+from spikemesh.public.guest.account import FragmentId, TokenAccount
+from spikemesh.public.guest.choice import AggregatorChoice, RecentOutcomes
 from spikemesh.public.guest.contact import Contact
 from spikemesh.public.guest.outbox import Outbox
-from spikemesh.public.guest.sent_updates import PendingFragments, SentUpdates
 from spikemesh.public.guest.state import Applying, Idle, Obstacle, Starting, State, Training, Waiting
-from spikemesh.public.limits import MIN_GRACE_S, count_aggregates, find_rejection, get_round_s, lacks_invite
+from spikemesh.public.limits import (
+    MIN_GRACE_S,
+    NEGLIGIBLE_WEIGHT,
+    count_aggregates,
+    find_rejection,
+    get_round_s,
+    lacks_invite,
+)
 from spikemesh.public.protocol import Receipt, Rejection
 from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import PART_BYTES
@@ -77,8 +84,8 @@ class Guest:
         state: What the guest is doing.
         max_bytes: The size that all fragments of an update may have together.
         outbox: The fragments that are not delivered yet.
-        sent: What has become of the delivered updates.
-        pending: The fragments that have not come back in an aggregate.
+        account: Where the trained tokens are.
+        outcomes: What has become of the newest updates.
     """
 
     def __init__(self, node: Node) -> None:
@@ -87,8 +94,9 @@ class Guest:
         self.max_bytes = PART_BYTES
         self.outbox = Outbox(node)
         self._has_stepped = False
-        self.sent = SentUpdates(self._handle_outcome, self.num_fragments)
-        self.pending = PendingFragments(self.num_fragments)
+        self.account = TokenAccount(node, self.outbox, self._handle_outcome)
+        self.outcomes = RecentOutcomes(self.num_fragments)
+        self._stretched_round_s = 0.0
 
         self._need = _Need.NOTHING
         self._has_news = asyncio.Event()
@@ -107,7 +115,8 @@ class Guest:
 
     @property
     def round_s(self) -> float:
-        return get_round_s(self.node.ledger.records)
+        """The length of the run's rounds, or of its aggregator's if that one is slow."""
+        return max(get_round_s(self.node.ledger.records), self._stretched_round_s)
 
     @property
     def num_fragments(self) -> int:
@@ -159,32 +168,36 @@ class Guest:
             self._delivery_start_s = self.node.clock.boottime_s()
             self._has_news.set()
 
-    def note_step(self) -> None:
+    def note_step(self, num_tokens: int = 0) -> None:
         """Note that a training step has ended. Any thread may call this."""
+        self.account.train(num_tokens)
         self._has_stepped = True
 
     def continues_update(self, fragment: int) -> bool:
         """Return whether this fragment, if it is signed now, is for the same round of the aggregator as the last one.
 
-        After a pause it is not, and an update that spanned two rounds would be credited as two. Any thread may ask.
+        It is not once the run lists that update, as after a pause. Any thread may ask.
         """
         newest = self.outbox.newest
         if newest is None or newest.body.signer != self.node.id or fragment <= newest.body.fragment:
             return False
-        num_rounds = (self.node.clock.time_s() - newest.body.time_s) / self.round_s
-        expected_rounds = (fragment - newest.body.fragment) / self.num_fragments
-        return num_rounds < expected_rounds + 1 / 2
+        return newest.body.seq > self.node.ledger.records.find_max_seq(self.node.id)
 
     async def deliver(self, record: Record, delta: Blob) -> None:
         """Store a fragment durably, and return without waiting for an aggregator. It must not be in the outbox yet."""
         if not self.outbox.unsent:
             self._last_aggregator = None
             self._delivery_start_s = self.node.clock.boottime_s()
-        self.pending.add(record.body)
+        self.account.sign(record.body)
         await self.outbox.put(record, delta)
         if isinstance(self.state, Training):
             self._enter(self._make_training(self.state.due_s))
         self._has_news.set()
+        await self.save_account()
+
+    async def save_account(self) -> None:
+        if self.outbox.newest is not None or self.node.role == "guest":
+            await self.node.offload(self.account.save)
 
     async def flush(self, timeout_s: float) -> None:
         """After `run` was canceled, deliver the unsent fragments. Give up at once if no aggregator takes them."""
@@ -297,7 +310,7 @@ class Guest:
         while True:
             self._has_news.clear()
             await self._take_turn()
-            if isinstance(self.state, Idle) and self._need is _Need.NOTHING and not self.sent.is_waiting:
+            if isinstance(self.state, Idle) and self._need is _Need.NOTHING and not self.account.list_unsettled():
                 await self._has_news.wait()
             else:
                 async with give_up_after(self._turn_s):
@@ -310,13 +323,14 @@ class Guest:
         if isinstance(self.state, Idle):
             self._enter(self._choose_state(None))
         answer = None
+        records = self.node.ledger.records  # The receipt is newer, so it has the reasons for what these do not credit.
         if self.outbox.unsent or self._last_aggregator is not None or self._needs_slot():
             answer = await self._ask_aggregators()
         else:
             self._stop_unreachable_timer()
-        if self.node.role == "guest":
-            self._read_credit()
-        self.sent.expire(self.node.clock.boottime_s())
+        # A fragment that has missed its cohort waits a round for the next one, and then for the end of that round.
+        listing_s = (2 - 1 / self.num_fragments) * self.round_s
+        self.account.settle(records, listing_s + self._transfer_patience_s)
         self._enter(self._choose_state(answer))
         return answer
 
@@ -334,8 +348,8 @@ class Guest:
         return False
 
     async def _drop(self, record: Record) -> None:
-        if record.body.fragment == 0:  # An update counts once, and not at all if its first part has been delivered.
-            self.sent.count_unused(find_rejection(record.body, self.node.ledger.records) or Rejection.LOST)
+        reason = find_rejection(record.body, self.node.ledger.records) or Rejection.DISCARDED
+        self.account.reject(FragmentId(record.body.seq, record.body.fragment), reason)
         await self._remove_next()
 
     async def _remove_next(self) -> None:
@@ -365,7 +379,8 @@ class Guest:
             recipient = self.outbox.recipient
             offered = record if recipient in (None, aggregator) else None
             start_s = self.node.clock.monotonic_s()
-            receipt = await self._contact.ask(aggregator, offered, was_downloaded=recipient == aggregator)
+            tokens = self.account.report()
+            receipt = await self._contact.ask(aggregator, offered, tokens, was_downloaded=recipient == aggregator)
             if receipt is None:
                 continue
             self._stop_unreachable_timer()
@@ -377,7 +392,7 @@ class Guest:
                 continue
             if record is not None and recipient is not None and recipient != aggregator:
                 # The guest moves on. Its old aggregator may still use the fragment, which is otherwise lost.
-                await self._note_delivery(record, recipient, receipt)
+                await self._note_delivery(record)
             break
         return answer
 
@@ -394,48 +409,45 @@ class Guest:
         aggregator, receipt, _ = answer
         if not receipt.is_refusal:
             self.max_bytes = receipt.max_bytes
+            self._stretched_round_s = receipt.round_s
         if receipt.state in ("downloading", "queued"):
             self._last_aggregator = aggregator
         if receipt.state == "later" and self._is_delivery_late():
             self._choice.leave(aggregator)
         if offered is not None and receipt.state in ("downloading", "queued", "judged"):
-            self.pending.expect(offered.body, aggregator, receipt.awaited_seq)
+            self.account.expect(offered.body, aggregator, receipt.awaited_seq)
         if offered is not None and receipt.state in ("queued", "judged"):
-            await self._note_delivery(offered, aggregator, receipt)
+            await self._note_delivery(offered)
         for outcome in receipt.outcomes:
             if outcome.rejection not in (None, Rejection.SCALED_DOWN):  # The aggregate says that too.
-                self.sent.reject(outcome.seq, outcome.rejection, outcome.fragment)
+                self.account.reject(FragmentId(outcome.seq, outcome.fragment), outcome.rejection)
 
-    async def _note_delivery(self, record: Record, aggregator: bytes, receipt: Receipt) -> None:
-        # The aggregator lists its guests before this fragment is due again.
-        deadline_s = self.node.clock.boottime_s() + max(receipt.due_s) + self._transfer_patience_s
-        self.sent.add(record.body.seq, aggregator, deadline_s)
+    async def _note_delivery(self, record: Record) -> None:
+        self.account.note_delivery(record.body)
         await self._remove_next()
 
     # --- Unused updates
 
-    def _read_credit(self) -> None:
-        records = self.node.ledger.records
-        key = self.node.id
-        max_seq = records.find_max_seq(key)
-        unsent = self.outbox.next
-        if unsent is not None and unsent.body.seq <= max_seq:  # An aggregate has overtaken the receipt for its update.
-            return
-        entry = records.guests.get(key)
-        weight = entry.weight if entry is not None and entry.num_updates else 1.0
-        self.sent.credit(records.count_credit(key).num_updates, max_seq, weight)
-
-    def _handle_outcome(self, seq: int, aggregator: bytes, rejection: Rejection | None) -> None:
+    def _handle_outcome(self, aggregator: bytes | None, rejection: Rejection | None) -> None:
+        """Note that a fragment was used or why it was not, and change the aggregator or pause if that repeats."""
         node = self.node
-        num_rounds = self._choice.add_outcome(aggregator, rejection, num_aggregators=len(node.ledger.roster.sealers))
-        if rejection is None:
+        entry = node.ledger.records.guests.get(node.id)
+        if rejection is None and entry is not None and entry.num_updates and entry.weight < NEGLIGIBLE_WEIGHT:
+            rejection = Rejection.SCALED_DOWN
+        if not self.outcomes.add(rejection) or aggregator is None:
+            return
+        # A guest that is scaled down trains on, because that also happens to a very fast card.
+        is_credited = not self.outcomes.num_unused_in_a_row or self.outcomes.last_reason is Rejection.SCALED_DOWN
+        reason = None if is_credited else self.outcomes.last_reason
+        num_rounds = self._choice.add_outcome(aggregator, reason, num_aggregators=len(node.ledger.roster.sealers))
+        if reason is None:
             self._pause_end_s = -math.inf
             return
         if num_rounds:
             self._pause_end_s = node.clock.boottime_s() + num_rounds * self.round_s
         # A single case is harmless. `public.status` warns if this continues.
-        text = f"update {seq} of this guest was not used ({rejection})"
-        node.events.emit(Notice.debug(Code.OWN_UPDATE_UNUSED, text, seq=seq, reason=str(rejection)))
+        text = f"an update of this guest was not used ({reason})"
+        node.events.emit(Notice.debug(Code.OWN_UPDATE_UNUSED, text, reason=str(reason)))
 
     def _follow_admin(self, old: RecordSet, new: RecordSet) -> None:
         """End a pause for unused updates after new settings or a rollback, which may have removed its cause."""

@@ -15,6 +15,7 @@ from spikemesh.public.guest.guest import Guest
 from spikemesh.public.guest.sending import DelayMeter, FragmentSender
 from spikemesh.public.guest.state import Obstacle, Training, Waiting
 from spikemesh.public.limits import get_max_update_tokens
+from spikemesh.public.protocol import Rejection
 from spikemesh.public.reasons import describe_pause
 from spikemesh.swarm.codec import Tensors, sign_record
 from spikemesh.swarm.crdt import RecordSet, Update
@@ -47,6 +48,7 @@ class GuestRounds(RoundPolicy):
         self._publishing_s = 0.0
         self._delay_meter = DelayMeter(guest.num_fragments)
         self._num_pending = 0
+        self._reason_for_loss = Rejection.NOT_SAVED  # Why the weights may lack work that was not sent.
 
     def applies(self) -> bool:
         return self._node.role == "guest"
@@ -127,9 +129,9 @@ class GuestRounds(RoundPolicy):
     def set_training(self, is_training: bool) -> None:
         self._guest.set_training(is_training)
 
-    def note_step(self, duration_s: float) -> None:
+    def note_step(self, duration_s: float, num_tokens: int) -> None:
         self._step_s = duration_s
-        self._guest.note_step()
+        self._guest.note_step(num_tokens)
         self._delay_meter.count_step(self._num_pending)
 
     def note_due(self, learner: Learner) -> bool:
@@ -143,5 +145,9 @@ class GuestRounds(RoundPolicy):
     def note_discard(self) -> None:
         self._sender.reset()
 
-    def note_weights(self, records: RecordSet) -> None:
-        self._num_pending = len(self._guest.pending.list_missing(records))
+    def note_weights(self, learner: Learner, records: RecordSet) -> None:
+        account = self._guest.account
+        num_unsent = sum(self._sender.count_unsent_tokens(learner.round_tokens))
+        account.check_weights(num_unsent, records.manifest.body.rollback_id, self._reason_for_loss)
+        self._reason_for_loss = Rejection.DISCARDED
+        self._num_pending = len(account.list_unmerged(records))

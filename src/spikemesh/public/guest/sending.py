@@ -53,9 +53,9 @@ class FragmentSender:
         """
         unsent_tokens = self.count_unsent_tokens(round_tokens)
         share = max_tokens / len(self.fragments)
-        if step_tokens > share:
-            return max(unsent_tokens) + step_tokens <= max_tokens
-        return min(unsent_tokens) + step_tokens <= share
+        if max(unsent_tokens) + step_tokens > max_tokens:
+            return False
+        return step_tokens > share or min(unsent_tokens) + step_tokens <= share
 
     def reset(self) -> None:
         """Note that the local changes were discarded, and that a new round has begun."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Iterable, Mapping, Set
 from statistics import fmean
@@ -28,6 +27,7 @@ class RoundCredit:
         self._entries: dict[bytes, list[AggregateEntry]] = {}
         # The keys and sequence numbers in the last two lists. A late fragment can come two lists after its update.
         self._listed = deque[set[tuple[bytes, int]]](maxlen=2)
+        self._rests: dict[bytes, int] = {}  # What the last list has rounded off, in 1/F tokens.
 
     def __bool__(self) -> bool:
         return bool(self._entries)
@@ -42,6 +42,7 @@ class RoundCredit:
         for entries in self._entries.values():
             copied.add(entries)
         copied._listed = self._listed.copy()
+        copied._rests = self._rests
         return copied
 
     def drop(self, keys: Set[bytes]) -> None:
@@ -59,20 +60,23 @@ class RoundCredit:
         """
         keys = list(self._entries)[:MAX_AGGREGATE_ENTRIES]
         taken = {key: self._entries.pop(key) for key in sorted(keys)}
-        listing = tuple(self._add_up(entries, standings.get(key)) for key, entries in taken.items())
+        totals = {key: self._rests.get(key, 0) + sum(entry.num_tokens for entry in taken[key]) for key in taken}
+        self._rests = {key: total % self._num_fragments for key, total in totals.items()}
+        listing = tuple(self._add_up(entries, totals[key], standings.get(key)) for key, entries in taken.items())
         self._listed.append({(key, entry.seq) for key in taken for entry in taken[key] if entry.num_updates})
         return listing
 
-    def _add_up(self, entries: list[AggregateEntry], standing: AggregateEntry | None) -> AggregateEntry:
+    def _add_up(
+        self, entries: list[AggregateEntry], total_tokens: int, standing: AggregateEntry | None
+    ) -> AggregateEntry:
         latest = standing or entries[-1]
         used = [entry for entry in entries if entry.num_updates]
         if not used:
             return replace(latest, num_updates=0, num_tokens=0, num_excess_tokens=0)
-        num_tokens = sum(entry.num_tokens for entry in used)
         # A key that has waited for a later list may have more than a round's entries, and must not exceed the limit.
         max_tokens = max(entry.num_tokens for entry in used)
         new_updates = {(entry.key, entry.seq) for entry in used}.difference(*self._listed)
-        num_credited = min(math.ceil(num_tokens / self._num_fragments), max_tokens)
+        num_credited = min(total_tokens // self._num_fragments, max_tokens)
         num_excess = sum(entry.num_excess_tokens for entry in used) // self._num_fragments
         return replace(
             latest,

@@ -33,6 +33,7 @@ SUMMARIES = frozenset(
         Code.PEERS_DIVERGED,
         Code.AGGREGATION_PAUSED,
         Code.RELAY_UNREACHABLE,
+        Code.SITE_FAILED,
         Code.UPDATE_NOT_MERGED,
     }
 )
@@ -200,8 +201,8 @@ def _iter_progress_parts(stats: NodeStatistics) -> Iterator[str]:
         yield f"{format_duration(worker.eta_s)} left"
     if worker is not None and (stats.num_own_tokens or stats.guest is not None):
         yield f"{format_tokens(stats.num_own_tokens)} tokens credited to you"
-    if stats.guest is not None and stats.guest.num_unused:
-        yield f"{format_count(stats.guest.num_unused, 'update')} of yours not used"
+    if stats.guest is not None and stats.guest.num_unused_tokens:
+        yield f"{format_tokens(stats.guest.num_unused_tokens)} not used"
     if stats.exit_in_s is not None:
         yield f"stopping in {format_duration(stats.exit_in_s)}"
     if worker is not None:

@@ -119,6 +119,9 @@ def _describe_activity(stats: NodeStatistics, folder: Path) -> Notice:
     worker = stats.worker
     if worker is None and stats.progress >= 1:
         return describe_finished(stats, folder)
+    if worker is None and stats.aggregator is not None and stats.aggregator.is_idle:
+        hint = "Share the run's link. To train on this machine too, join like any guest in a second terminal."
+        return Notice.info(Code.NOBODY_TRAINS, "nobody trains, so this aggregator waits for guests", hint=hint)
     if worker is None:
         activity = "serving" if stats.is_sealer else "following"
         return Notice.info(Code.FOLLOWING, f"this node is {activity} the run {others}, without training", hint=hint)
@@ -135,8 +138,8 @@ def _describe_activity(stats: NodeStatistics, folder: Path) -> Notice:
 def describe_finished(stats: NodeStatistics, folder: Path) -> Notice:
     """Return the notice of a running node whose run has spent its budget."""
     num_unpublished = 0 if stats.worker is None else stats.worker.num_unpublished
-    if stats.guest is not None:
-        num_unpublished += stats.guest.num_unused
+    if (guest := stats.guest) is not None:
+        num_unpublished += max(0, guest.num_submitted - guest.num_pending - guest.num_credited_updates)
     text = f"the run's budget of {format_tokens(stats.budget_tokens or 0)} tokens has been trained"
     hint = _suggest_model_use(stats, folder)
     if not stats.num_own_updates and num_unpublished:
@@ -238,6 +241,7 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
         yield from stats.guest.notices
     if stats.aggregator is not None:
         yield from stats.aggregator.notices
+    yield from stats.site_notices
     title = stats.sealer_title
     if stats.num_waiting and stats.sealing.due_s > stats.sealing.turns_s:
         yield Notice.warning(

@@ -23,13 +23,11 @@ class MemberList(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         members: Those with the most updates first.
         num_refused: The number of updates that this node has ever withheld or screened out, by their key in hex.
-        num_unused: The same, but with all unused updates of this node if it is a guest.
         peer_names: The display names of this node's peers, which need not be members, by key in hex.
     """
 
     members: tuple[Member, ...] = ()
     num_refused: Mapping[str, int] = {}
-    num_unused: Mapping[str, int] = {}
     peer_names: Mapping[str, str] = {}
 
 

@@ -48,7 +48,7 @@ def _iter_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float | None, st
     yield "starts_total", stats.num_starts, "Times that the node has started."
     yield from _iter_sealing_metrics(stats)
     if stats.aggregator is not None:
-        yield "guests_used_ratio", stats.aggregator.used_share, "Share of the guests' recent updates that were used."
+        yield "guests_used_ratio", stats.aggregator.used_share, "Share of the guests' recent tokens that were used."
     if stats.validation_curve:
         point = stats.validation_curve[-1]
         yield "loss_validation_bits_per_byte", point.bits_per_byte, "The latest signed validation loss."

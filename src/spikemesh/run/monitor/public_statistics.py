@@ -5,19 +5,45 @@ from __future__ import annotations
 import msgspec
 
 from spikemesh.notices import Notice
-from spikemesh.utils.units import format_count
+from spikemesh.utils.units import format_tokens
 
 MIN_USED_SHARE = 0.8
 MIN_RECENT_UNUSED = 6
-"""An aggregator warns if it has used less than this share of the recent updates, and this many were not used."""
+"""An aggregator warns if it has used less than this share of the recent tokens, and lacks this many updates' worth."""
 
 
-class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """What has become of this guest's updates, over the whole run."""
+class TokenSum(msgspec.Struct, frozen=True, kw_only=True):
+    """Where the trained tokens are. Each is either credited, on its way, or not used."""
+
+    num_credited_tokens: int = 0
+    """The tokens in the run's aggregates."""
+    num_pending_tokens: int = 0
+    """The tokens that are not sent yet, or wait for an aggregate."""
+    unused_tokens: dict[str, int] = {}
+    """The tokens that were not used, by their reason, which is a value of `Rejection`. The largest comes first."""
+    num_trained_tokens: int = 0
+    """The sum of the others. It is always computed."""
+
+    def __post_init__(self) -> None:
+        num_tokens = self.num_credited_tokens + self.num_pending_tokens + self.num_unused_tokens
+        msgspec.structs.force_setattr(self, "num_trained_tokens", num_tokens)
+
+    @property
+    def num_unused_tokens(self) -> int:
+        return sum(self.unused_tokens.values())
+
+    def describe_sum(self) -> str:
+        return (
+            f"{self.num_trained_tokens:,} trained = {self.num_credited_tokens:,} credited + "
+            f"{self.num_pending_tokens:,} on their way + {self.num_unused_tokens:,} not used"
+        )
+
+
+class GuestStatistics(TokenSum, frozen=True, kw_only=True):
+    """What has become of this guest's work, over the whole run."""
 
     num_credited_updates: int = 0
     """The number of this guest's updates in the run's aggregates."""
-    num_credited_tokens: int = 0
     is_established: bool = False
     """Whether the newest aggregate that lists this guest says that its updates pass screening."""
     num_submitted: int = 0
@@ -25,7 +51,6 @@ class GuestStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """The number of updates that are on their way to an aggregator, or wait for its next aggregate."""
     credit_in_s: float | None = None
     """The time within which the next credit is expected. None if the guest has no round, or waits for an aggregator."""
-    num_unused: int = 0
     num_unused_in_a_row: int = 0
     last_reason: str = ""
     """Why the last unused update was not used, as a value of `Rejection`. "finished" is cleared if the run resumes."""
@@ -74,11 +99,17 @@ class AggregatorStatistics(msgspec.Struct, frozen=True, kw_only=True):
     round_left_s: float = 0.0
     num_recent: int = 0
     """The number of updates that this aggregator has judged in its last 16 rounds."""
-    num_recent_used: int = 0
+    num_recent_tokens: int = 0
+    """Their tokens, and those that guests have reported as lost in that time."""
+    num_recent_used_tokens: int = 0
     is_recent_established: bool = False
     """Whether those numbers cover only established guests. They do if any were active."""
     main_reason: str = ""
-    """The most frequent reason why those updates were not used. It is empty, or a value of `Rejection`."""
+    """The reason why most of the others were not used. It is empty, or a value of `Rejection`."""
+    tokens: TokenSum = TokenSum()
+    """The credit of all guests, and the other tokens of those that have reported since this node started."""
+    is_idle: bool = False
+    """Whether budget is left, but no guest has a slot here, and no other node has published for three rounds."""
     screened: tuple[ScreenedGuest, ...] = ()
     """Some guests whose updates were rejected. The current cases come first, and then the most frequent ones."""
     outage: str | None = None
@@ -88,16 +119,16 @@ class AggregatorStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def used_share(self) -> float | None:
-        """The share of the recent updates that were used, or None if there were none."""
-        return self.num_recent_used / self.num_recent if self.num_recent else None
+        """The share of the recent tokens that were used, or None if there were none."""
+        return self.num_recent_used_tokens / self.num_recent_tokens if self.num_recent_tokens else None
 
     @property
     def is_much_unused(self) -> bool:
-        """Whether more of the recent updates were not used than chance explains."""
-        num_unused = self.num_recent - self.num_recent_used
-        return num_unused >= MIN_RECENT_UNUSED and self.num_recent_used < MIN_USED_SHARE * self.num_recent
+        """Whether more of the recent tokens were not used than chance explains."""
+        share = self.used_share
+        return share is not None and share < MIN_USED_SHARE and (1 - share) * self.num_recent >= MIN_RECENT_UNUSED
 
     def describe_use(self) -> str:
         guests = "established guests" if self.is_recent_established else "new guests"
-        text = f"{self.used_share or 0:.0%} of {format_count(self.num_recent, 'recent update')} from {guests}"
+        text = f"{self.used_share or 0:.0%} of {format_tokens(self.num_recent_tokens)} recent tokens from {guests}"
         return f"{text} (main cause: {self.main_reason})" if self.main_reason else text

@@ -96,11 +96,8 @@ class Recorder:
         refused = Counter({stats.id: stats.worker.num_unpublished if stats.worker else 0})
         screened = () if stats.aggregator is None else stats.aggregator.screened
         refused.update({guest.id: guest.num_rejected for guest in screened})
-        num_refused = dict((self._refused_before + refused).most_common(256))
-        own_unused = Counter({stats.id: stats.guest.num_unused if stats.guest else 0})
         return MemberList(
-            num_refused=num_refused,
-            num_unused=dict(Counter(num_refused) + own_unused),
+            num_refused=dict((self._refused_before + refused).most_common(256)),
             peer_names={peer.address.id.hex(): peer.name for peer in node.peers.confirmed() if peer.name},
         )
 

@@ -342,6 +342,8 @@ class NodeStatistics(msgspec.Struct, frozen=True, kw_only=True):
     """None unless this node is a guest."""
     aggregator: AggregatorStatistics | None = None
     """None unless this node is an aggregator, and has the means to screen updates."""
+    site_notices: tuple[Notice, ...] = ()
+    """What currently fails in writing and publishing the run's site."""
     budget_bytes: int = 0
     """The disk budget for deltas."""
     unsealed_bytes: int = 0

@@ -45,8 +45,10 @@ from spikemesh.ui.dashboard.volunteer import (
     STEPS_OF_STARTING,
     Activity,
     Credit,
+    Tokens,
     describe_activity,
     describe_start,
+    describe_tokens,
     measure_credit,
 )
 from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
@@ -131,7 +133,10 @@ class VolunteerSection(msgspec.Struct, frozen=True, kw_only=True):
     """What a volunteer sees first."""
 
     activity: Activity
+    notices: tuple[Notice, ...]
+    """What needs the attention of somebody who looks after the run. A volunteer finds these in the details."""
     credit: Credit
+    tokens: Tokens | None
     is_paused: bool
     is_worker: bool
     """Whether the node's options let it train."""
@@ -192,13 +197,13 @@ class StateReader:
         )
         if stats is None and is_running:
             health = find_rest(RunFolder(self.folder)) or health
-        sections["volunteer"] = self._describe_volunteer(stats, health, sections["events"])
+        sections["volunteer"] = self._describe_volunteer(stats, health, sections["events"], is_running=is_running)
         if stats is None:
             return {"node": NodeSection(health=_prepare_notice(health), is_running=is_running), **sections}
         return {"node": _describe_node(stats, health, is_running=is_running), **sections}
 
     def _describe_volunteer(
-        self, stats: NodeStatistics | None, health: Notice, events: list[LoggedEvent]
+        self, stats: NodeStatistics | None, health: Notice, events: list[LoggedEvent], *, is_running: bool
     ) -> VolunteerSection:
         reported_s = 0.0 if stats is None else stats.time_s
         newer_events = (event for event in events if event.time.timestamp() > reported_s)
@@ -208,10 +213,15 @@ class StateReader:
         config = self._read_cached(CONFIG, _read_config)
         is_worker = config is None or config.train
         activity = describe_activity(stats, health, starting, pause, is_worker=is_worker)
+        notices = []
+        if stats is not None and is_running and (stats.is_sealer or stats.sealing.is_admin):
+            notices = find_notices(stats)
 
         saved_members, _ = self._read_cached(members.FILE_NAME, _read_member_list)
         return VolunteerSection(
             activity=msgspec.structs.replace(activity, advice=_clean_message(activity.advice)),
+            notices=tuple(map(_prepare_notice, notices)),
+            tokens=None if stats is None else describe_tokens(stats),
             credit=measure_credit(saved_members.members, "" if stats is None else stats.id),
             is_paused=pause is not None,
             is_worker=is_worker,
@@ -318,13 +328,13 @@ def _read_member_list(path: Path) -> tuple[MemberList, State]:
             num_updates=member.num_updates,
             num_tokens=member.num_tokens,
             num_removed=member.num_removed,
-            num_unused=max(member.num_unused, saved.num_unused.get(member.key, 0)),
+            num_unused=max(member.num_unused, saved.num_refused.get(member.key, 0)),
             last_time_s=member.last_time_s,
         )
         for member in saved.members
     }
     # Add a row for each key of which this node has only unused updates.
-    for key, count in saved.num_unused.items():
+    for key, count in saved.num_refused.items():
         name = sanitize_line(saved.peer_names.get(key, ""))
         rows.setdefault(key, MemberRow(id=key[:ID_DIGITS], name=name, role="none merged", num_unused=count))
     names = {key[:ID_DIGITS]: sanitize_line(name) for key, name in saved.peer_names.items()}

@@ -13,6 +13,7 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.credits import rank_workers
 from spikemesh.run.admin.history import Member
 from spikemesh.run.config.parsing import format_timestamp
+from spikemesh.run.monitor.public_statistics import AggregatorStatistics, TokenSum
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.pause import Pause
 
@@ -36,6 +37,19 @@ class Credit(msgspec.Struct, frozen=True):
     share: float = 0.0
     rank: int | None = None
     num_ranked: int = 0
+
+
+class Tokens(msgspec.Struct, frozen=True, kw_only=True):
+    """Where the trained tokens of this PC are, or those of all volunteers on the organizer's."""
+
+    heading: str
+    num_trained: int
+    num_credited: int
+    num_pending: int
+    unused: tuple[tuple[int, str], ...]
+    """Pairs of tokens and a reason."""
+    used_share: float | None = None
+    """On the organizer's PC, the share of the recent tokens that it has used."""
 
 
 BY_ITSELF = "Leave spikemesh running. It goes on by itself."
@@ -112,6 +126,23 @@ PAUSES = {
 }
 """Why a node does not train. A text may name the fields of the notice."""
 
+UNUSED = {
+    "banned": "the organizer has banned the PC",
+    "rolled back": "the organizer went back to an earlier model while they were on their way",
+    "finished": "the model was finished before they arrived",
+    "invalid": "they were not sent as the rules require",
+    "copy": "they had been sent before",
+    "low reputation": "they did not seem to improve the model",
+    "harmful": "they made the model worse",
+    "withheld": "the organizer's computer could not add them to the model at that moment",
+    "lost": "they were sent but never counted, usually because the organizer's computer stopped",
+    "removed": "the model that had them was replaced by one without them",
+    "over the limit": "the organizer has shortened the training, so that less counts at a time",
+    "discarded": "the PC started over from the shared model before it had sent them",
+    "not saved": "spikemesh ended before it could save them",
+}
+"""Why tokens were not used, by their `Rejection`."""
+
 
 def describe_activity(
     stats: NodeStatistics | None, health: Notice, starting: Activity | None, pause: Pause | None, *, is_worker: bool
@@ -145,7 +176,7 @@ def describe_activity(
     if stats.progress >= 1:
         return Activity("Your PC has nothing left to train, because the model is finished.", "Thank you for helping!")
     if worker is None and stats.role == "aggregator":
-        return Activity("Your PC is collecting the volunteers' work, and adding it to the model.", is_working=True)
+        return _describe_collecting(stats.aggregator)
     if worker is None and not (is_worker and stats.can_generate and stats.role != "follower"):
         return Activity("Your PC is passing the others' work on, and does not train the model itself.")
     if pause is not None and worker is not None and worker.state == "training":
@@ -161,7 +192,37 @@ def describe_activity(
         return _describe_pause(worker.pause_reason, stats.id)
     if worker.state != "training":
         return STARTING
+    if health.code is Code.UPDATES_NOT_USED:
+        return Activity("Your PC is training, but its latest work was not used.", "The details below say why.")
     return Activity("Your PC is training the model, so that it learns to write better.", is_working=True)
+
+
+def _describe_collecting(aggregator: AggregatorStatistics | None) -> Activity:
+    if aggregator is None or aggregator.outage is not None:
+        return Activity("Your PC cannot add the volunteers' work to the model right now.")
+    if aggregator.is_idle:
+        return Activity(
+            "Nobody is training, so the model is not learning.", "Share your link, and leave spikemesh running."
+        )
+    if aggregator.is_much_unused:
+        amount = "much" if aggregator.num_recent_used_tokens else "all"
+        return Activity(f"Volunteers are training, but {amount} of their recent work has gone unused.")
+    return Activity("Your PC is collecting the volunteers' work, and adding it to the model.", is_working=True)
+
+
+def describe_tokens(stats: NodeStatistics) -> Tokens | None:
+    """Return the sum of a guest or of an aggregator's guests, once they have trained."""
+    tokens: TokenSum | None = stats.guest if stats.aggregator is None else stats.aggregator.tokens
+    if tokens is None or not tokens.num_trained_tokens:
+        return None
+    return Tokens(
+        heading="Your tokens" if stats.aggregator is None else "The volunteers' tokens",
+        num_trained=tokens.num_trained_tokens,
+        num_credited=tokens.num_credited_tokens,
+        num_pending=tokens.num_pending_tokens,
+        unused=tuple((count, UNUSED.get(reason, reason)) for reason, count in tokens.unused_tokens.items()),
+        used_share=None if stats.aggregator is None else stats.aggregator.used_share,
+    )
 
 
 def describe_start(code: Code, key: str) -> Activity:

@@ -19,6 +19,7 @@ from spikemesh.run.config.site_config import read_site_config
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.event_log import log_event
+from spikemesh.run.monitor.site_problems import write_site_problems
 from spikemesh.swarm.events import Listener
 from spikemesh.ui.dashboard import public_samples
 from spikemesh.ui.site.folder import refresh_site
@@ -76,7 +77,9 @@ class _Upkeep:
         self._folder = folder
         self._show = show
         self._stopping = threading.Event()
-        self._failing: set[str] = set()
+        self._failing: dict[str, Notice] = {}  # By action.
+        self._failing_lock = threading.Lock()
+        write_site_problems(folder.path, ())
         self._last_upload_s: float | None = None
         self._is_published = False
         self._answers: Answers | None = None
@@ -110,6 +113,7 @@ class _Upkeep:
     def _publish_if_due(self) -> None:
         publishing = read_publishing(self._folder)
         if publishing is None:
+            self._set_problem("publish the site", None)
             return
         now_s = time.monotonic()
         if self._last_upload_s is not None and now_s - self._last_upload_s < MINUTE_S * publishing.period_minutes:
@@ -180,11 +184,23 @@ class _Upkeep:
             return False
         except (SpikemeshError, OSError) as error:
             if action not in self._failing and not self._stopping.is_set():
-                self._failing.add(action)
+                hint = f"The error was: {error}"  # It may have a path, which a notice's text must not.
+                self._set_problem(
+                    action, Notice.warning(Code.SITE_FAILED, f"could not {action}", hint=hint, action=action)
+                )
                 self._report(Notice.failure(Code.SITE_FAILED, action, error))
             return False
-        self._failing.discard(action)
+        self._set_problem(action, None)
         return True
+
+    def _set_problem(self, action: str, problem: Notice | None) -> None:
+        """Let `status` and the dashboard show a failure for as long as it lasts."""
+        with self._failing_lock:
+            if problem is None:
+                self._failing.pop(action, None)
+            else:
+                self._failing[action] = problem
+            write_site_problems(self._folder.path, self._failing.values())
 
     def _report(self, notice: Notice) -> None:
         log_event(self._folder.path, notice)

@@ -19,7 +19,7 @@ import msgspec
 from spikemesh.errors import TicketError
 from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_notices, format_age
-from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics
+from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, TokenSum
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics, read_statistics
 from spikemesh.run.pause import read_pause
 from spikemesh.ui.cli.options import JSON_OPTION, NODE_ARGUMENT
@@ -220,13 +220,19 @@ def _build_swarm_rows(stats: NodeStatistics, *, is_running: bool, age_s: float) 
 def _build_guest_rows(guest: GuestStatistics) -> Iterator[tuple[str, str]]:
     from spikemesh.public.reasons import REASONS  # A private run does without that package.
 
+    yield "your tokens", guest.describe_sum()
+    for reason, num_tokens in guest.unused_tokens.items():
+        cause = REASONS[reason].cause if reason in REASONS else reason
+        yield "", f"{num_tokens:,} tokens of work did not count, because {cause}"
     updates = format_count(guest.num_credited_updates, "update")
-    credit = f"{format_tokens(guest.num_credited_tokens)} tokens in {updates}"
-    yield "your credit", f"{credit}; your key is {'established' if guest.is_established else 'still new'}"
-    if guest.num_submitted:
-        yield "", f"{guest.num_submitted} submitted and {guest.num_unused} not used"
-    if guest.num_unused and guest.last_reason in REASONS:
-        yield "", f"the last unused update did not count because {REASONS[guest.last_reason].cause}"
+    yield "your credit", f"{updates}; your key is {'established' if guest.is_established else 'still new'}"
+
+
+def _build_sum_rows(tokens: TokenSum) -> Iterator[tuple[str, str]]:
+    yield "guests' tokens", tokens.describe_sum()
+    if tokens.unused_tokens:
+        reasons = (f"{num_tokens:,} {reason}" for reason, num_tokens in tokens.unused_tokens.items())
+        yield "", f"not used: {', '.join(reasons)}"
 
 
 def _build_aggregator_rows(aggregator: AggregatorStatistics) -> Iterator[tuple[str, str]]:
@@ -236,7 +242,10 @@ def _build_aggregator_rows(aggregator: AggregatorStatistics) -> Iterator[tuple[s
     taken = f"{aggregator.num_taken_slots} of {aggregator.num_slots} taken"
     slots = f"{taken}, {aggregator.num_on_trial} on trial, {aggregator.num_waiting} waiting"
     yield "slots", f"{slots} (assuming {aggregator.link}, see `join --link`)"
-    if aggregator.num_recent:
+    if aggregator.is_idle:
+        yield "", "nobody trains"
+    yield from _build_sum_rows(aggregator.tokens)
+    if aggregator.num_recent_tokens:
         yield "work used", aggregator.describe_use()
     screened = [guest for guest in aggregator.screened if guest.is_current]
     for index, guest in enumerate(screened[:MAX_SCREENED]):

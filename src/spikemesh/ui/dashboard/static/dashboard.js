@@ -54,13 +54,6 @@ function formatLabel(name) {
   return name.charAt(0).toUpperCase() + name.slice(1).replaceAll("_", " ");
 }
 
-function showWarnings() {
-  const items = state.node.warnings.map(({ level, text, hint }) =>
-    element("li", { className: level }, element("strong", {}, text), " ", ...markCommands(hint)),
-  );
-  showItems("warnings", items);
-}
-
 function showSealers() {
   const items = state.node.sealers.map((sealer) =>
     element("li", {}, labelNode("span", sealer.id, sealer.name), " ", element("span", {}, sealer.state)),
@@ -81,9 +74,8 @@ function showGuest() {
   showFacts("guest", [
     ["Your credit", formatCount(guest.num_credited_tokens), "tokens"],
     ["Next credit", ...nextCredit],
-    ["Updates used", whole.format(guest.num_credited_updates), `of ${whole.format(guest.num_submitted)}`],
-    ["On their way", whole.format(guest.num_pending)],
-    ["Lost or rejected", whole.format(guest.num_unused)],
+    ["Updates credited", whole.format(guest.num_credited_updates)],
+    ["Updates on their way", whole.format(guest.num_pending)],
   ]);
 }
 
@@ -98,7 +90,6 @@ function showAggregator() {
     ["Aggregates published", whole.format(aggregator.num_aggregates)],
     isRunning && ["Slots taken", slotsTaken, `${aggregator.num_waiting} waiting`],
     ["Guests known", whole.format(aggregator.num_guests), `${whole.format(aggregator.num_established)} established`],
-    aggregator.num_recent && ["Work used", formatPercent(aggregator.num_recent_used / aggregator.num_recent), "recently"],
   ]);
 }
 
@@ -112,7 +103,7 @@ function showNode() {
   byId("health").style.setProperty("--level", `var(--${color})`);
   setText("summary", health.text);
   setAdvice("hint", health.hint);
-  showWarnings();
+  showNotices("warnings", node.warnings);
   showSealers();
   showGuest();
   showAggregator();
@@ -255,7 +246,7 @@ function showMembers() {
       number(formatCount(member.num_tokens)),
       problems(member.num_removed),
       // Another node may have lost updates of which this one cannot know yet.
-      member.num_unused || member.id === state.node.id ? problems(member.num_unused) : number(NO_VALUE),
+      member.num_unused || (member.id === state.node.id && !state.node.guest) ? problems(member.num_unused) : number(NO_VALUE),
       number(formatTime(member.last_time_s)),
     );
   });

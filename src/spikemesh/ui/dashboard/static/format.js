@@ -69,6 +69,13 @@ function showFacts(id, rows) {
   showItems(id, facts);
 }
 
+function showNotices(id, notices) {
+  const items = notices.map(({ level, text, hint }) =>
+    element("li", { className: level }, element("strong", {}, text), " ", ...markCommands(hint)),
+  );
+  showItems(id, items);
+}
+
 function showItems(id, items) {
   setText(id, items.map((item) => item.textContent).join(""), ...items);
 }

@@ -243,6 +243,23 @@ function showStanding({ node, volunteer }) {
   byId("token-note").hidden = !hasCredit && !numbers.budget_tokens;
 }
 
+/** Show that the trained tokens are the sum of the others. The figures are exact, so that they add up. */
+function showTokens(tokens) {
+  byId("tokens").hidden = !tokens;
+  if (!tokens) return;
+  const numUnused = tokens.unused.reduce((total, [count]) => total + count, 0);
+  setText("tokens-heading", tokens.heading);
+  showFacts("token-sum", [
+    ["Trained", whole.format(tokens.num_trained)],
+    ["Counted", whole.format(tokens.num_credited)],
+    ["On their way", whole.format(tokens.num_pending)],
+    ["Not used", whole.format(numUnused)],
+    tokens.used_share != null && ["Work used", formatPercent(tokens.used_share), "of the recent tokens"],
+  ]);
+  const describe = ([count, reason]) => element("li", {}, `${whole.format(count)} were not used, because ${reason}.`);
+  showItems("unused", tokens.unused.map(describe));
+}
+
 function showControls({ node, volunteer }) {
   const progress = node.numbers.num_tokens / node.numbers.budget_tokens;
   const canPause = volunteer.is_worker && node.is_running && !(progress >= 1);
@@ -270,12 +287,15 @@ function showVolunteer(state, { isFirst }) {
     byId("details").open = true;
     return;
   }
-  const { activity, is_worker: isWorker } = state.volunteer;
-  byId("now").style.setProperty("--level", activity.is_working ? "var(--ok)" : "var(--idle)");
+  const { activity, notices, tokens, is_worker: isWorker } = state.volunteer;
+  const worst = ["error", "warning"].find((level) => notices.some((notice) => notice.level === level));
+  byId("now").style.setProperty("--level", `var(--${worst ?? (activity.is_working ? "ok" : "idle")})`);
   setText("own-name", state.node.name && `as ${state.node.name}`);
   setText("activity", activity.text);
   setAdvice("advice", activity.advice);
+  showNotices("attention", notices);
   showStanding(state);
+  showTokens(tokens);
   showControls(state);
 
   const { color, warnings } = state.node;
