@@ -98,6 +98,7 @@ nav:
       - reference/compatibility.md
   - Specifications:
       - design/membership.md
+      - design/admission.md
       - design/aggregation.md
       - design/wire-format.md
       - design/store.md

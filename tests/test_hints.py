@@ -66,6 +66,8 @@ def split_by_subcommand(path: Path) -> Iterator[tuple[str, str]]:
         yield source, ""
     elif path == COMMANDS / "admin/steer.py":
         yield source, "admin steer"
+    elif path == COMMANDS / "admin/door.py":
+        yield source, ""
     elif path == COMMANDS / "admin/command.py":
         header, *commands = re.split(r"@admin\.command.*\n", source)
         yield header, ""

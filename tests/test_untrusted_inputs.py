@@ -28,6 +28,7 @@ from spikemesh.swarm.codec import PeerInfo, Ticket, decode_genesis, decode_ticke
 from spikemesh.swarm.codec.canonical import encode, parse
 from spikemesh.swarm.codec.decisions import find_settings_problems
 from spikemesh.swarm.crdt import Settings
+from spikemesh.swarm.crdt.guest_list import AdmissionRules, Door, Voucher
 from spikemesh.swarm.crdt.records import Ancestry, CreditedWorker, LocalTensor
 from spikemesh.utils.coordinates import BufferSpec
 from testbed.simulator.fixtures import GENESIS
@@ -50,6 +51,7 @@ FULL_GENESIS = msgspec.structs.replace(
     round_s=1.0,
     min_round_s=1.0,
     max_audited_tokens=1,
+    admission=AdmissionRules(apply_at="a", vouchers=(Voucher(bytes(9)),)),
     reference_losses=(1.0,),
     buffers=(BufferSpec("buffer", "float32", (1,)),),
     local_tensors=(LocalTensor("local", "frozen"),),
@@ -89,7 +91,15 @@ READERS: list[tuple[Any, Callable[[Any], object]]] = [
     ),
     (FULL_GENESIS, lambda genesis: decode_genesis(encode(genesis))),
     (
-        Settings(budget_tokens=2, learning_rate=1.0, round_s=1.0, round_tokens=1, dataset=b"a", is_closed=True),
+        Settings(
+            budget_tokens=2,
+            learning_rate=1.0,
+            round_s=1.0,
+            round_tokens=1,
+            dataset=b"a",
+            door=Door(is_open=True, max_guests=1, until_s=1),
+            apply_at="a",
+        ),
         read_decision,
     ),
     (

@@ -14,6 +14,7 @@ from .models.spiking.inference.watch import SpikeTrace
 from .models.spiking.merging import merge, verify
 from .models.spiking.model.module import SpikingLM
 from .notices import Code, Notice
+from .run.admin.applicants import Applicant, Applications
 from .run.admin.history import LogEntry, Member, Members
 from .run.admin.outcome import GuestWork, Outcome
 from .run.admin.steering import RunSettings
@@ -26,6 +27,8 @@ from .ui.display.spike_figure import SpikeFigure
 __version__: str
 
 __all__ = [
+    "Applicant",
+    "Applications",
     "Code",
     "Evaluation",
     "Family",

@@ -45,6 +45,8 @@ def create(
     buckets: Sequence[str | Path] = (),
     relay: str | None = None,
     public: bool | None = None,
+    open: bool = False,
+    apply_at: str | None = None,
     guests: int | None = None,
     link: str | None = None,
     monthly_gb: float | None = None,
@@ -91,6 +93,8 @@ def create(
         public: Whether guests (workers without an invite) may train too. Aggregators screen and combine their updates.
             By default, only a run that continues a public one is public. Unlike `init --public`, this does not turn
             your own training off. Join with `train=False` to spare the guests the download of your updates.
+        open: Whether a public run admits everybody. By default, it admits your own PC, and those that you `approve`.
+        apply_at: Where its volunteers should post their codes, such as the URL of a forum's thread.
         guests: How many guests you expect to train at once in a public run. Its rounds become long enough for your
             node to carry them. The default is 50.
         link: Your download and upload speeds in Mbit/s, for a public run. The default is `"100/20"`.
@@ -150,6 +154,8 @@ def create(
         buckets=normalize_bucket_urls(buckets),
         relay=None if relay is None else check_relay(relay),
         public=public,
+        is_open=open,
+        apply_at=apply_at,
         guests=guests,
         link=link,
         monthly_gb=monthly_gb,

@@ -204,7 +204,7 @@ class Code(StrEnum):
     GUEST_WORK_UNUSED = auto()
     GUESTS_WAITING = auto()
     FLOOD_OF_KEYS = auto()
-    RUN_CLOSED = auto()
+    APPLICANTS_WAITING = auto()
 
     # Conditions: problems of training
     LOSS_NOT_FINITE = auto()

@@ -26,9 +26,9 @@ from spikemesh.swarm.codec.entries import encode_entries
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
 from spikemesh.swarm.crdt import Settings, Steering, moderation
 from spikemesh.swarm.crdt.branches import VECTOR_ENTRY
-from spikemesh.swarm.crdt.curve import CurvePoint
+from spikemesh.swarm.crdt.guest_list import AdmissionRules, Approval, Door, Voucher, derive_code
 from spikemesh.swarm.crdt.history import pack_records
-from spikemesh.swarm.crdt.manifest import ShareRange
+from spikemesh.swarm.crdt.manifest import CurvePoint, ShareRange
 from spikemesh.swarm.crdt.records import Ancestry, BufferSpec, CreditedWorker, LocalTensor, Timeline, TimelineEnd
 from spikemesh.ui.dashboard.access import SECRET_HEADER
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, TensorSpec
@@ -128,7 +128,8 @@ def make_decisions() -> list[bytes]:
     actions: list[moderation.Action] = [
         moderation.AddInvite("lab", peer_id(5)),
         moderation.AddSealer(peer_id(2)),
-        moderation.InviteGuest("ada", peer_id(8)),
+        moderation.Approve((Approval(derive_code(peer_id(8)), "ada"),)),
+        moderation.AddVoucher(Voucher(derive_code(peer_id(9)), 2, "bo")),
         moderation.RemoveSealer(peer_id(1)),
         moderation.BanKey(peer_id(1)),
         moderation.BanGuests((peer_id(8), peer_id(9)), retract=True),
@@ -138,7 +139,12 @@ def make_decisions() -> list[bytes]:
     bodies = [moderation.decide(RUN, action).decision.body for action in actions]
     bodies.append(moderation.decide_restore(RUN, INITIAL).decision.body)
     settings = Settings(budget_tokens=10**9, learning_rate=0.01, round_s=2.5, round_tokens=1000, dataset=b"list")
-    bodies.append(replace(bodies[0], steering=Steering(1, replace(settings, is_closed=True))))
+    bodies.append(
+        replace(
+            bodies[0],
+            steering=Steering(1, replace(settings, door=Door(is_open=True, max_guests=2, until_s=1), apply_at="a")),
+        )
+    )
     return [encode(body) for body in bodies]
 
 
@@ -167,7 +173,7 @@ def make_guest_messages() -> list[bytes]:
         Submission(record=b"record", start_time_s=1e9, aggregate_seq=3, was_downloaded=True),
         Receipt(state="full", due_s=(0.0,), max_bytes=0, num_aggregates=3, other_aggregators=(PEER,)),
         Receipt(state="queued", due_s=(1.0,), max_bytes=9, outcomes=(Outcome(1, Rejection.COPY),)),
-        Receipt(state="uninvited", due_s=(1.0,), max_bytes=0, follows_older_process=True),
+        Receipt(state="unapproved", due_s=(1.0,), max_bytes=0, follows_older_process=True),
         Receipt(state="judged", due_s=(2.0, 0.0, 1.0), max_bytes=9, outcomes=(Outcome(1, None, 2),), awaited_seq=7),
     ]
     return list(map(encode, messages))
@@ -212,7 +218,13 @@ def make_geneses() -> list[bytes]:
     tensors = TensorSpec("a", (4, 5), 7, True), TensorSpec("b", (), 1, False)
     configured = replace(GENESIS, model={"n": 3, "f": "lif"}, train={"lr": 0.1}, outer={"on": True}, tensors=tensors)
     public = replace(GENESIS, is_public=True, dataset=b"listing", budget_tokens=10**9, round_tokens=1000, round_s=2.5)
-    streaming = replace(public, num_fragments=3, max_audited_tokens=10**6, min_round_s=1.0, architecture="spiking")
+    streaming = replace(
+        public,
+        num_fragments=3,
+        admission=AdmissionRules(apply_at="a", vouchers=(Voucher(bytes(9)),)),
+        min_round_s=1.0,
+        architecture="spiking",
+    )
     worker = CreditedWorker(name="ada", key="0" * 16, is_guest=True, num_updates=1, num_tokens=9)
     ancestry = Ancestry(workers=(worker,), num_other_workers=2, datasets=("hf:a/b",))
     continued = replace(GENESIS, model_files=b"files", reference_losses=(1.5,), ancestry=ancestry)

@@ -140,7 +140,7 @@ def train_example(work: Path, host: Host, variables: dict[str, str]) -> None:
     site = host.folder / "site"
     checkpoint, tokenizer = pretrain(work / "pretrained")
     options = ["--public", "--model", MODEL, "--from", checkpoint, "--tokenizer", tokenizer, "--tokens", "1B"]
-    options += ["--set", "model.rate_weight=1", "--set", "outer.round_s=10"]
+    options += ["--open", "--set", "model.rate_weight=1", "--set", "outer.round_s=10"]
     site.mkdir()
     (work / "public-site").symlink_to(site)
     with run_organizer(work / "public", options, variables, EXAMPLE) as organizer, ExitStack() as stack:

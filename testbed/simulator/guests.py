@@ -26,13 +26,14 @@ from spikemesh.public.guest.state import Obstacle, Training, Waiting
 from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.public.signs import Selection, SignDelta, encode_signs, select_groups
 from spikemesh.swarm.codec import sign_record
-from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, Update
+from spikemesh.swarm.crdt.guest_list import AdmissionRules, Approval, derive_code
+from spikemesh.swarm.crdt.moderation import Approve
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import Vector
 from testbed.simulator.fixtures import GENESIS, STEP_TOKENS, THETA0, encode_changes
 
-PUBLIC_GENESIS = replace(GENESIS, is_public=True, max_audited_tokens=MAX_TOKENS)
+PUBLIC_GENESIS = replace(GENESIS, is_public=True, admission=AdmissionRules(is_open=True))
 
 STEP_SIZE = 1e-3
 """The typical size of a value in an update. The optimum is about 1 away, so training never gets there."""
@@ -96,6 +97,11 @@ class QuadraticModel:
 
 def to_signs(changes: npt.NDArray[np.float32], selection: Selection = ALL_GROUPS) -> bytes:
     return bytes(encode_signs([SignDelta.from_values(changes, selection)], len(changes)))
+
+
+def approve(*keys: bytes) -> Approve:
+    """Return the action with which the admin approves the codes of these keys."""
+    return Approve(tuple(Approval(derive_code(key)) for key in keys))
 
 
 def get_guest(node: Node) -> Guest:

@@ -37,8 +37,8 @@ from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.recover.backup_file import Backup, write_backup_file
 from spikemesh.run.target import TICKET_NAME
 from spikemesh.swarm.codec import decode_ticket, encode_ticket
-from spikemesh.swarm.codec.records import MAX_TOKENS
 from spikemesh.swarm.crdt import DEFAULT_INVITE
+from spikemesh.swarm.crdt.guest_list import AdmissionRules
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.utils.files import write_file_atomic
@@ -129,7 +129,7 @@ class World:
             admin.folder.path,
             THETA0,
             is_public=True,
-            max_audited_tokens=MAX_TOKENS,
+            admission=AdmissionRules(is_open=True),
             round_s=ROUND_S,
             num_fragments=NUM_FRAGMENTS,
         )

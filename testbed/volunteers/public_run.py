@@ -16,6 +16,8 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.pause import Pause, write_pause
+from spikemesh.swarm.codec.codes import format_code
+from spikemesh.swarm.crdt.guest_list import derive_code
 from spikemesh.swarm.identity import Identity
 from spikemesh.ui.demo.processes import LocalSwarm, NodeProcess
 
@@ -46,6 +48,13 @@ def create_key(path: Path) -> str:
     path.mkdir(exist_ok=True)
     (path / "lock").touch()  # Otherwise `join` refuses a folder that contains files.
     return Identity.load_or_create(path).id.hex()
+
+
+def approve(founder: Path, guests: Sequence[Path]) -> None:
+    """Approve the nodes that are yet to join in the folders `guests`."""
+    codes = [format_code(derive_code(bytes.fromhex(create_key(path)))) for path in guests]
+    if codes:
+        run_command("admin approve", founder, *codes, "--yes", "--force")
 
 
 def make_paused_guest(
@@ -82,10 +91,8 @@ def start_together(swarm: LocalSwarm, aggregators: list[NodeProcess], guests: li
     for aggregator in others:
         invite = run_command("admin invite", founder.folder.path, aggregator.folder.path.name)
         aggregator.start(invite.strip())
+    approve(founder.folder.path, [guest.folder.path for guest in guests])
     for guest in guests:
-        if not founder.folder.read_genesis().is_audited:
-            path = guest.folder.path
-            run_command("admin invite", founder.folder.path, path.name, "--guest", create_key(path))
         guest.start(public_ticket)
     wait_until(swarm, aggregators, lambda _: True)
     for aggregator in others:

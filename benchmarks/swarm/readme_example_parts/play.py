@@ -85,7 +85,9 @@ class World:
         self.wait("the page has an address", lambda: decode_ticket(self._read_commands()["ticket"]).peers[0].addresses)
         server = ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=site))
         self._stack.enter_context(serve_in_thread(server))
-        self._site_url = f"http://127.0.0.1:{server.server_port}/"
+        page = f"http://127.0.0.1:{server.server_port}/"
+        link = "admin", "link", self._example.folder, "volunteers", "--pcs", "10", "--page", page
+        self._site_url = self.organizer.run(link).strip()
 
     def join(self, volunteer: Computer, *options: str) -> None:
         """Type the command that the page shows, with further options."""

@@ -117,7 +117,7 @@ class Rehearsal:
         data = " ".join(f"--data {url}" for url in world.data_server.urls)
         run = f"--public --preset {self._plan.preset} --tokens {budget} --guests {len(world.guests)} --link 100/20"
         world.organizer.run(f"spikemesh plan {run} {data}")
-        world.organizer.run(f"spikemesh init runs/open {run} {data} --name Stories")
+        world.organizer.run(f"spikemesh init runs/open {run} {data} --name Stories --open")
         (backup,) = world.organizer.home.glob(".config/spikemesh/admin-keys/*.backup")
         shutil.copy(backup, world.output / "usb.backup")
         self._publish_site()
@@ -307,7 +307,7 @@ class Rehearsal:
     def _check_page(self) -> None:
         page = self._read_page()
         assert page["public"]["num_tokens"] == self.final["organizer"].num_tokens, "the page lacks the end of the run"
-        assert not page["public"]["needs_invite"], "the run is not open"
+        assert not page["public"]["needs_approval"], "the run is not open"
         ticket = decode_ticket(page["commands"]["ticket"])
         assert ticket.invite is None, "the page has an invite"
         published = self._page_path.read_text() + repr(ticket)

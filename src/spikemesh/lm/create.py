@@ -34,6 +34,7 @@ from spikemesh.run.create import ADMIN_KEEP_GB, write_run_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import TensorFileLayout
 from spikemesh.swarm.codec.records import MAX_PACKED_FILES_BYTES
+from spikemesh.swarm.crdt.guest_list import AdmissionRules
 from spikemesh.swarm.crdt.records import Ancestry
 from spikemesh.swarm.store import Store
 from spikemesh.utils.coordinates import INITIAL_WEIGHTS_KEY, get_initial_shapes, iter_spans
@@ -78,6 +79,7 @@ def create_run(
     tensors: NamedTensors | None = None,
     node_options: Mapping[str, object] = {},
     public: bool = False,
+    admission: AdmissionRules | None = None,
     num_guests: int = DEFAULT_GUESTS,
     progress: Progress = SILENT,
 ) -> TokenizerFit:
@@ -92,7 +94,8 @@ def create_run(
         seed: The random seed of the initial weights.
         tensors: The initial weights, if they come from a checkpoint instead of the family.
         node_options: Options to save in the `config.toml` of the founder's node.
-        public: Whether anybody may contribute as a guest, whose updates the founder's node screens.
+        public: Whether volunteers may contribute as guests, whose updates the founder's node screens.
+        admission: Which of them need no approval.
         num_guests: How many guests the default rounds leave room for, on the connection in `node_options`.
         progress: Receives progress updates.
 
@@ -132,6 +135,8 @@ def create_run(
     description = _describe_run(fitted, dataset)
     if public:
         description |= _describe_rounds(fitted, node_options, num_guests)
+    if admission is not None:
+        description["admission"] = admission
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)
     return TokenizerFit(len(family.tokenizer), family.vocab_size, text.bytes_per_token)
 
@@ -204,6 +209,7 @@ def create_run_from_weights(
     ancestry: Ancestry | None = None,
     node_options: Mapping[str, object] = {},
     public: bool = False,
+    admission: AdmissionRules | None = None,
     num_guests: int = DEFAULT_GUESTS,
     progress: Progress = SILENT,
 ) -> None:
@@ -226,6 +232,8 @@ def create_run_from_weights(
     description = _describe_run(preset, dataset)
     if public:
         description |= _describe_rounds(preset, node_options, num_guests)
+    if admission is not None:
+        description["admission"] = admission
     if ancestry is not None:
         description["ancestry"] = ancestry
     write_run_folder(folder, name, description, store_weights, node_options, public=public, files=dataset.files)

@@ -381,7 +381,7 @@ def build_trainer(session: NodeSession, training: TrainingSetup, opened: OpenDat
         bytes_per_token = tokenized.bytes_per_token
         events.emit(describe_tokens(tokenized))
     events.emit(dataset.describe(bytes_per_token))
-    # A sealer needs memory to score the validation set, and to screen the updates of uninvited workers (guests).
+    # A sealer needs memory to score the validation set, and to screen the updates of guests.
     # `plan_device` could not know the node's role yet, so choose again. The node of `doctor --bench` does neither.
     is_sealer = session.node.context.is_sealer and (genesis.is_public or session.model.make_scorer is not None)
     # A guest's job on one fragment is too short to be worth a mirror, which copies the whole model to main memory.

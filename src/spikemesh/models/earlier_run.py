@@ -1,4 +1,4 @@
-"""Read the settings, the dataset and the credit that a run passes on to a new one."""
+"""Read the settings, the dataset, the approvals and the credit that a run passes on to a new one."""
 
 from __future__ import annotations
 
@@ -22,12 +22,14 @@ from spikemesh.lm.train.config import TrainConfig
 from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.credits import list_credited
 from spikemesh.run.folder import VALIDATION, RunFolder
+from spikemesh.run.keys import load_admin_key
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.steering import iter_changes
 from spikemesh.run.restore.file import read_point_records
 from spikemesh.run.restore.points import get_run_folder, is_restore_point
 from spikemesh.swarm.codec import compute_run_id
 from spikemesh.swarm.crdt import Genesis, RecordSet, Roster
+from spikemesh.swarm.crdt.guest_list import MAX_CARRIED_VOUCHERS, AdmissionRules, Voucher
 from spikemesh.swarm.crdt.records import MAX_CREDITED_WORKERS, MAX_EARLIER_DATASETS, Ancestry
 
 
@@ -100,6 +102,21 @@ class EarlierRun:
         if passages and not dataset.validation:
             files[VALIDATION] = encode_validation_set(passages)
         return NewDataset(encode_run_dataset(dataset), files)
+
+    def carry_over(self, rules: AdmissionRules) -> AdmissionRules:
+        """Return `rules` with a voucher for each approved guest, and by default with this run's place to apply at.
+
+        Somebody else's run passes nothing on, because the new admin has not chosen its guests.
+        """
+        if not self.genesis.is_public or load_admin_key(self.genesis) is None:
+            return rules
+        guest_list = self.roster.guest_list
+        approvals = [*self.records.list_implied_approvals(), *guest_list.approvals.values()]
+        codes = [approval.code for approval in approvals if approval.opening is None]
+        codes += guest_list.list_unused_carried()
+        vouchers = [Voucher(code) for code in dict.fromkeys(codes) if code not in guest_list.withdrawn]
+        apply_at = rules.apply_at or self.roster.settings.apply_at or ""
+        return AdmissionRules(is_open=rules.is_open, apply_at=apply_at, vouchers=tuple(vouchers[:MAX_CARRIED_VOUCHERS]))
 
     def make_ancestry(self) -> Ancestry:
         """List the workers and the datasets of this run and of those before it."""

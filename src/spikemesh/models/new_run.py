@@ -53,6 +53,8 @@ from spikemesh.run.config.node_config import NodeConfig, decode_dataset
 from spikemesh.run.config.site_config import read_site_config, write_site_config
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.restore.points import get_run_folder
+from spikemesh.swarm.codec.records import find_apply_at_problems
+from spikemesh.swarm.crdt.guest_list import AdmissionRules
 from spikemesh.utils.progress import SILENT, Progress
 
 DEFAULT_NAME = "spikemesh"
@@ -85,6 +87,8 @@ class RunRequest:
     buckets: Sequence[str]
     relay: str | None
     public: bool | None
+    is_open: bool = False
+    apply_at: str | None = None
     guests: int | None = None
     link: str | None = None
     monthly_gb: float | None = None
@@ -179,9 +183,10 @@ def create_requested_run(
     was_public = old_genesis is not None and old_genesis.is_public
     public = was_public if request.public is None else request.public
     network = _choose_network_options(request, public=public)
+    admission = _choose_admission(request, public=public)
     if source is None or request.model is not None:
         with ExitStack() as open_files:
-            fit = _create_from_family(folder, request, network, open_files, progress, on_notice)
+            fit = _create_from_family(folder, request, network, admission, open_files, progress, on_notice)
         on_tokenizer(fit)
         return None
     name = request.name or (DEFAULT_NAME if old_genesis is None else old_genesis.name)
@@ -194,6 +199,8 @@ def create_requested_run(
         return None
     earlier = None if old_folder is None else EarlierRun.read(source, on_notice)
     ancestry = None if earlier is None else earlier.make_ancestry()
+    if earlier is not None and admission is not None:
+        admission = earlier.carry_over(admission)
     site = read_site_config(old_folder.path) if public and old_folder is not None else None
     model = PretrainedModel.read(source, earlier, request.preset, request.overrides, public=public, on_notice=on_notice)
     refuse_unused_overrides(model.configs, request.overrides)
@@ -224,6 +231,7 @@ def create_requested_run(
         ancestry=ancestry,
         node_options=options | network,
         public=public,
+        admission=admission,
         num_guests=request.guests or DEFAULT_GUESTS,
         progress=progress,
     )
@@ -245,6 +253,16 @@ def _choose_network_options(request: RunRequest, *, public: bool) -> dict[str, o
     if not request.train:
         options["train"] = False
     return options
+
+
+def _choose_admission(request: RunRequest, *, public: bool) -> AdmissionRules | None:
+    """Return whom a public run admits at first, or raise `ValueError`."""
+    rules = AdmissionRules(is_open=request.is_open, apply_at=(request.apply_at or "").strip())
+    for problem in find_apply_at_problems(rules.apply_at):
+        raise ValueError(problem)
+    if not public and rules != AdmissionRules():
+        raise ValueError("--open and --apply-at apply only to a public run (--public)")
+    return rules if public else None
 
 
 def _refuse_unused_guests(request: RunRequest, configs: Preset) -> None:
@@ -285,6 +303,7 @@ def _create_from_family(
     folder: RunFolder,
     request: RunRequest,
     network: Mapping[str, object],
+    admission: AdmissionRules | None,
     open_files: ExitStack,
     progress: Progress,
     on_notice: Callable[[Notice], None],
@@ -329,6 +348,7 @@ def _create_from_family(
         tensors=tensors,
         node_options=options,
         public=bool(request.public),
+        admission=admission,
         num_guests=request.guests or DEFAULT_GUESTS,
         progress=progress,
     )

@@ -65,6 +65,9 @@ class PublicExtension(Extension):
             async with give_up_after(HAND_OVER_TIMEOUT_S):
                 await self._node.wait_until_fetched()
 
+    def report_to_admin(self) -> bytes:
+        return b"" if self.aggregator is None else encode(self.aggregator.queue.door.list_applicants())
+
     def statistics(self) -> Mapping[str, Any]:
         if self._node.role == "guest" or (self._node.role == "banned" and self.guest.outbox.newest is not None):
             return {"guest": describe_guest(self.guest)}

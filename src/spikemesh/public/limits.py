@@ -62,14 +62,6 @@ def count_aggregates(records: RecordSet, aggregator: bytes) -> int:
     return num_sealed + sum(record.body.worker == key for record in records.tail.values())
 
 
-def lacks_invite(records: RecordSet, key: bytes) -> bool:
-    """Return whether the run refuses `key` for lack of an invite. A closed run still takes the keys with credit."""
-    roster = records.roster
-    if not roster.needs_invite or key in roster.invited_guests:
-        return False
-    return not (roster.genesis.is_audited and records.count_credit(key).num_updates)
-
-
 def find_rejection(update: Update, records: RecordSet) -> Rejection | None:
     """Return why the state of the run rules a guest's update out, or None. This can change while the update waits."""
     if update.signer in records.roster.banned:

@@ -12,9 +12,13 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from spikemesh.errors import InvalidData
 from spikemesh.swarm.codec import ExtensionReply, ExtensionRequest, PeerInfo
-from spikemesh.swarm.codec.canonical import encode, parse
+from spikemesh.swarm.codec.canonical import HASH_BYTES, encode, parse
 from spikemesh.swarm.codec.messages import Counter, EncodedRecord, Size, check_peer
+from spikemesh.swarm.codec.records import MAX_LABEL_CHARS
+from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES
+from spikemesh.swarm.crdt import Proof
 from spikemesh.swarm.crdt.records import MAX_COUNTER, MAX_FRAGMENTS
 from spikemesh.swarm.sync.rpc import REQUEST_TIMEOUT_S, call_peer
 from spikemesh.swarm.transport import PeerAddress, Transport
@@ -87,6 +91,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     `aggregate_seq` is the number of the receiver's newest aggregate that the guest has. It tells a restored aggregator
     that it lacks some of its own. `was_downloaded` says that the receiver has begun to download this fragment before.
     It tells a restarted aggregator that it may have used the fragment. `tokens` are only shown to the organizer.
+    `name` is for the list of those who wait for approval, and a `voucher` spares the guest that wait.
     """
 
     record: EncodedRecord | None = None
@@ -94,6 +99,8 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     aggregate_seq: Counter = 0
     was_downloaded: bool = False
     tokens: TokenReport | None = None
+    name: Annotated[str, Meta(max_length=MAX_LABEL_CHARS)] = ""
+    voucher: Proof | None = None
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
@@ -104,7 +111,7 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
     fragment: FragmentIndex = 0
 
 
-SubmissionState = Literal["ready", "downloading", "queued", "judged", "later", "full", "uninvited"]
+SubmissionState = Literal["ready", "downloading", "queued", "judged", "later", "full", "unapproved"]
 
 
 class Receipt(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,7 +121,7 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True):
         state: "ready" if a guest that checks in has a slot. "downloading" while the guest must keep the delta, and
             "queued" once the aggregator has it. "judged" if `outcomes` says whether the offered update was used or
             rejected. "later" if the guest must offer it again after this cohort, and "full" if there is no slot for
-            this guest, which may then try another aggregator. "uninvited" if it needs an invite for one.
+            this guest, which may then try another aggregator. "unapproved" if the admin must approve it first.
         due_s: For each fragment, when the guest should next hand it over, in seconds from now.
         max_bytes: How large all fragments of an update may be together, if they are to arrive in time.
         round_s: The length of this aggregator's rounds, which it stretches if it is slow.
@@ -138,7 +145,7 @@ class Receipt(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_refusal(self) -> bool:
         """Whether the guest has no slot at this aggregator."""
-        return self.state in ("full", "uninvited")
+        return self.state in ("full", "unapproved")
 
 
 _SUBMISSION_DECODER = msgspec.msgpack.Decoder(Submission)
@@ -147,7 +154,11 @@ _RECEIPT_DECODER = msgspec.msgpack.Decoder(Receipt)
 
 def decode_submission(data: bytes) -> Submission:
     """Decode a guest's request, or raise `InvalidData`. Its record is still encoded, and has not been verified."""
-    return parse(_SUBMISSION_DECODER, data, "submission")
+    submission = parse(_SUBMISSION_DECODER, data, "submission")
+    voucher = submission.voucher
+    if voucher is not None and (len(voucher.invite), len(voucher.signature)) != (HASH_BYTES, SIGNATURE_BYTES):
+        raise InvalidData("the key or the signature of a voucher has the wrong size")
+    return submission
 
 
 def decode_receipt(data: bytes) -> Receipt:

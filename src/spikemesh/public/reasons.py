@@ -83,9 +83,8 @@ OBSTACLES = {
     "full": Reason(
         "no aggregator has a slot for another guest", "Keep the node running. It applies again in each round."
     ),
-    "uninvited": Reason(
-        "the run takes only invited guests",
-        "Ask the run's admin for an invite, and send them the key in the row `node` of `spikemesh status`.",
+    "unapproved": Reason(
+        "the organizer has not approved this PC", "Send the organizer the code in the row `code` of `spikemesh status`."
     ),
     "behind": Reason(
         "this node is still downloading the newest aggregates",

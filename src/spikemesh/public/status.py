@@ -151,7 +151,8 @@ def describe_aggregator(aggregator: Aggregator, node: Node) -> AggregatorStatist
         num_waiting=aggregator.queue.slots.num_waiting,
         num_on_trial=aggregator.queue.slots.num_on_trial,
         num_failed_trials=aggregator.queue.slots.num_failed_trials,
-        is_closed=bool(records.roster.settings.is_closed),
+        is_closed=not records.roster.guest_list.door.admits_all,
+        num_applicants=aggregator.queue.door.num_applicants,
         num_queued=aggregator.queue.num_updates,
         num_aggregates=num_sealed + num_unsealed,
         round_s=aggregator.schedule.round_s,
@@ -194,15 +195,18 @@ def iter_aggregator_problems(aggregator: AggregatorStatistics) -> Iterator[Notic
             hint=f"It tries again every minute. The error was: {aggregator.outage}",
         )
     num_regular = aggregator.num_taken_slots - aggregator.num_on_trial
-    if aggregator.is_closed:
-        text = "the run is closed, so it takes only invited guests and those that have credit"
-        yield Notice.info(Code.RUN_CLOSED, text, hint="The admin can end that with `spikemesh admin open FOLDER`.")
+    if aggregator.num_applicants:
+        yield Notice.warning(
+            Code.APPLICANTS_WAITING,
+            f"volunteers are waiting for approval, with {format_count(aggregator.num_applicants, 'PC')}",
+            hint="The admin can approve them in the dashboard, or with `spikemesh admin approve FOLDER`.",
+        )
     if not aggregator.is_closed and (signs := _list_signs_of_flood(aggregator)):
         yield Notice.warning(
             Code.FLOOD_OF_KEYS,
             f"a flood of keys is probably keeping volunteers out: {', and '.join(signs)}",
-            hint="Working guests keep their slots. The admin can refuse all keys that have proved nothing with "
-            "`spikemesh admin close FOLDER`, let a volunteer in with `spikemesh admin invite FOLDER NAME --guest KEY`, "
+            hint="Working guests keep their slots. The admin can refuse all new keys with `spikemesh admin close "
+            "FOLDER`, let a volunteer in with `spikemesh admin approve FOLDER CODE`, "
             "and ban keys that do little work with `spikemesh admin ban-guests FOLDER --fewer-tokens N`.",
             num_waiting=aggregator.num_waiting,
         )

@@ -21,9 +21,12 @@ from spikemesh.run.restore.points import get_run_folder
 from spikemesh.run.startup import open_bucket
 from spikemesh.swarm.codec import compute_run_id
 from spikemesh.swarm.crdt import DEFAULT_INVITE, Genesis
+from spikemesh.swarm.crdt.guest_list import AdmissionRules
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.store import Store
 from spikemesh.utils.files import write_file_atomic
+
+OPEN_DOOR = AdmissionRules(is_open=True)
 
 ADMIN_KEEP_GB = 16.0
 """The disk budget of the founder's node. It exceeds the default, because it limits how far a rollback can reach."""

@@ -110,6 +110,8 @@ class Origin(msgspec.Struct, frozen=True):
 
     ticket: str
     ticket_url: str = ""
+    link_secret: str = ""
+    """Set if that was a personal link."""
 
     @property
     def run_id(self) -> bytes:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from spikemesh.errors import ModelMismatch, ModerationError, StoreBusy, check_is_list, require_extras
 from spikemesh.notices import Notice
+from spikemesh.run.admin.applicants import Applications, review_codes, review_waiting
 from spikemesh.run.admin.guests import GuestFilter, select_guests
 from spikemesh.run.admin.history import (
     LogEntry,
@@ -37,15 +38,17 @@ from spikemesh.run.monitor.statistics import NodeStatistics, ValidationPoint, de
 from spikemesh.run.node_thread import NodeThread, find_node
 from spikemesh.run.pause import Pause
 from spikemesh.run.restore.points import RestorePoint, list_points, release_pins
+from spikemesh.swarm.codec.codes import find_codes
 from spikemesh.swarm.codec.decisions import find_settings_problems
 from spikemesh.swarm.crdt import UNCHANGED, RecordSet, Settings
+from spikemesh.swarm.crdt.guest_list import MAX_PCS, Approval, Door, derive_code
 from spikemesh.swarm.crdt.moderation import (
     Action,
     AddSealer,
+    Approve,
     BanGuests,
     BanInvite,
     BanKey,
-    InviteGuest,
     RemoveSealer,
     Retract,
     Rollback,
@@ -273,6 +276,7 @@ class Run:
         data: str | Path | None = None,
         column: str | None = None,
         accept_data: bool = False,
+        apply_at: str | None = None,
         dry_run: bool = False,
     ) -> Outcome:
         """Change settings with one decision. Workers follow without a restart, even if they have finished.
@@ -286,6 +290,7 @@ class Run:
                 brought its own data keeps that.
             column: The column of that dataset's tables that holds the text. The default is `"text"`.
             accept_data: Whether to use `data` although it looks like a mistake, such as a list of URLs.
+            apply_at: Where the volunteers of a public run should post their codes, such as the URL of a thread.
             dry_run: Only return what would happen.
 
         Raises:
@@ -304,6 +309,7 @@ class Run:
             learning_rate=None if lr is None else float(lr),
             round_s=None if round_s is None else float(round_s),
             round_tokens=None if round_steps is None else int(round_steps) * count_step_tokens(genesis),
+            apply_at=None if apply_at is None else apply_at.strip(),
         )
         for problem in find_settings_problems(changes):
             raise ValueError(problem)
@@ -339,23 +345,95 @@ class Run:
 
         return commands.invite(self._folder, self._model, name).ticket or ""
 
-    def invite_guest(self, name: str, key: str, *, dry_run: bool = False) -> Outcome:
-        """Give one node of a public run a slot, even if the run is full or closed, or takes only invited guests.
-
-        The node stays a guest, so its updates are screened. `ban(invite=name)` revokes the invite.
+    def applications(self, text: str | None = None) -> Applications:
+        """Preview whom you could approve in a public run, with any signs that one person has made many keys.
 
         Args:
-            name: A name that no other invite of this run has had, such as that of the node's owner.
-            key: The node's key, which it prints while it waits. The first few hex digits suffice if it has credit.
+            text: Any text with codes, such as a forum's thread. By default, this lists everybody who is waiting at
+                this node, which must be a running aggregator.
+        """
+        from spikemesh.run.admin import commands
+
+        waiting = commands.list_applicants(self._folder)
+        if text is None:
+            return review_waiting(waiting)
+        return review_codes(find_codes(text), waiting, read_records(self.path).roster.guest_list)
+
+    def approve(self, codes: str | Sequence[str], *, dry_run: bool = False) -> Outcome:
+        """Let PCs be guests of a public run. They start by themselves, and need not have applied yet.
+
+        Args:
+            codes: Their codes, or any text that contains them. Check a stranger's text with `applications` first.
+            dry_run: Only return what would happen.
+
+        Raises:
+            ValueError: If there is no valid code.
+        """
+        approvals = tuple(map(Approval, _parse_codes(codes)))
+        return self._moderate(lambda _: Approve(approvals), dry_run=dry_run)
+
+    def withdraw(self, codes: str | Sequence[str], *, dry_run: bool = False) -> Outcome:
+        """Undo `approve` for good. The guests keep their credit, and can come in only while the run is open to all."""
+        parsed = _parse_codes(codes)
+        return self._moderate(lambda _: BanGuests((), codes=parsed), dry_run=dry_run)
+
+    def invite_guest(self, name: str, key: str, *, dry_run: bool = False) -> Outcome:
+        """Approve one PC under a name. `ban_guests` spares it, and `ban(invite=name)` withdraws the approval.
+
+        Args:
+            name: A name that no other invite of this run has had, such as that of the PC's owner.
+            key: The PC's code, or its node's key.
             dry_run: Only return what would happen.
         """
         _check_is_text(key)
         name = check_invite_name(name)
-        return self._moderate(lambda records: InviteGuest(name, find_key(self._folder, records, key)), dry_run=dry_run)
 
-    def set_closed(self, is_closed: bool, *, dry_run: bool = False) -> Outcome:
-        """Close a public run to the keys that have neither credit nor an invite, or open it to them again."""
-        return self._moderate(lambda _: Steer(Settings(is_closed=bool(is_closed))), dry_run=dry_run)
+        def make_action(records: RecordSet) -> Action:
+            codes = find_codes(key).codes or (derive_code(find_key(self._folder, records, key)),)
+            return Approve((Approval(codes[0], name),))
+
+        return self._moderate(make_action, dry_run=dry_run)
+
+    def create_link(self, name: str, *, pcs: int = 1, page: str | None = None) -> str:
+        """Return a personal link to a public run, with which some PCs join without waiting for approval.
+
+        This node counts them, so a PC's first start needs it to be running. `ban(invite=name)` withdraws the link,
+        and the approvals of its PCs.
+
+        Args:
+            name: A name that no other link or invite of this run has had, such as that of its recipient.
+            pcs: How many PCs it admits.
+            page: The URL of the run's page. Without it, the link is a ticket for `join`, and no web address.
+        """
+        from spikemesh.run.admin import commands
+
+        return commands.create_link(self._folder, self._model, name, pcs, page).ticket or ""
+
+    def set_closed(
+        self, is_closed: bool, *, duration: str | None = None, guests: int | None = None, dry_run: bool = False
+    ) -> Outcome:
+        """Open a public run to everybody, or close it again to the keys that have neither credit nor an approval.
+
+        One stranger can spoil an open run. `ban_guests(open_door=True)` bans all who have come in that way.
+
+        Args:
+            is_closed: False opens the run.
+            duration: Open it only for this long, such as `"2h"`.
+            guests: Open it only to this many new guests. With a `duration`, the default is 1,000.
+            dry_run: Only return what would happen.
+        """
+        from spikemesh.run.admin import commands
+
+        door = Door(is_open=not is_closed)
+        if duration is not None or guests is not None:
+            if is_closed:
+                raise ValueError("a duration and a number of guests apply only to opening the run")
+            until_s = None if duration is None else round(time.time() + parse_duration(duration))
+            door = Door(is_open=True, max_guests=MAX_PCS if guests is None else guests, until_s=until_s)
+            commands.require_own_aggregator(self._folder)
+        for problem in find_settings_problems(Settings(door=door)):
+            raise ValueError(problem)
+        return self._moderate(lambda _: Steer(Settings(door=door)), dry_run=dry_run)
 
     def add_aggregator(self, key: str, *, dry_run: bool = False) -> Outcome:
         """Let a node of a public run combine guests' updates, so that the run continues while the admin is offline.
@@ -440,8 +518,8 @@ class Run:
 
         Args:
             key: The first few hex digits of a key from `members`.
-            invite: The name of an invite. All keys that have used it lose their membership. An invited guest becomes
-                a guest like any other.
+            invite: The name of an invite. All keys that have used it lose their membership. The name of a guest's
+                approval or of a personal link withdraws that.
             retract: Also remove the earlier updates of the banned keys. That includes each whole aggregate that they
                 have signed or contributed to, and `Outcome.removed_guests` says whose work is in those.
             force: Continue although this node lacks the result of a command that was given on another machine.
@@ -465,19 +543,21 @@ class Run:
         fewer_tokens: int | str | None = None,
         since: str | None = None,
         failed: bool = False,
+        open_door: bool = False,
         retract: bool = False,
         force: bool = False,
         dry_run: bool = False,
     ) -> Outcome:
         """Ban all guests that meet every given condition, with one decision. `Outcome.banned_guests` lists them.
 
-        This never bans a member, an invited guest, or a key that no aggregate has listed. See `set_closed` for those.
+        This never bans a member, or a guest from `invite_guest`. Only `open_door` alone reaches guests without credit.
 
         Args:
             name: A pattern for the guest's name, such as `"bot-*"`. Letter case does not matter.
             fewer_tokens: The guest has credit for fewer tokens than this, such as `500_000` or `"2M"`.
             since: The guest got its first credit within this time before now, such as `"90m"` or `"2h"`.
             failed: The guest is no longer established, because of useless or harmful updates.
+            open_door: The guest came in while the run was open, and you have not approved it since.
             retract: Also remove each round of aggregates that one of them has contributed to.
             force: Continue although this node lacks the result of a command that was given on another machine.
             dry_run: Only return what would happen.
@@ -490,12 +570,13 @@ class Run:
             fewer_tokens=None if fewer_tokens is None else parse_tokens(fewer_tokens),
             since_s=None if since is None else time.time() - parse_duration(since),
             only_failed=failed,
+            only_open_door=open_door,
         )
         if conditions == GuestFilter():
             raise ValueError("expected at least one condition that the guests must meet")
 
         def make_action(records: RecordSet) -> Action:
-            return BanGuests(select_guests(records, conditions), retract)
+            return select_guests(records, conditions, retract=retract)
 
         return self._moderate(make_action, force=force, dry_run=dry_run)
 
@@ -580,6 +661,14 @@ class Run:
     def __exit__(self, *_: object) -> None:
         if self._node is not None:
             self.leave()
+
+
+def _parse_codes(codes: str | Sequence[str]) -> tuple[bytes, ...]:
+    found = find_codes(codes if isinstance(codes, str) else ", ".join(codes))
+    if not found.codes:
+        problem = f"the code {found.mistyped[0]} is mistyped" if found.mistyped else "found no code"
+        raise ValueError(f"{problem}. A waiting PC shows its code, which has four groups of four letters and digits")
+    return found.codes
 
 
 def _check_is_text(value: object) -> None:

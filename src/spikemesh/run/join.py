@@ -145,7 +145,7 @@ def prepare_join(
     config = run_folder.read_config().with_options(options)
     contact = cleanup = None
     if target.ticket is not None:
-        contact = make_contact(target.ticket, run_folder, target.ticket_url)
+        contact = make_contact(target.ticket, run_folder, target.ticket_url, target.link_secret)
         cleanup = FolderCleanup(run_folder)
     check_can_make_folder(run_folder.path)
     check_own_address(config.bind)

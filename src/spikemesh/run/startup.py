@@ -49,6 +49,7 @@ from spikemesh.run.restore.keeper import RestoreKeeper
 from spikemesh.run.restore.set_aside import finish_catching_up
 from spikemesh.run.session import NodeSession, replace_old_status
 from spikemesh.run.target import choose_relay
+from spikemesh.run.vouchers import find_voucher_key
 from spikemesh.swarm.clock import SystemClock
 from spikemesh.swarm.codec import compute_run_id, is_portable_url
 from spikemesh.swarm.crdt import Genesis, Roster
@@ -179,6 +180,7 @@ async def open_node(
             initial_weights = InitialWeights(store, genesis)
             ledger = await asyncio.to_thread(load_ledger, store, genesis, initial_weights, config)
             make_scorer = model.make_scorer if is_serving else None
+            admin_key = load_admin_key(genesis)
             node = Node(
                 identity=identity,
                 ledger=ledger,
@@ -186,7 +188,8 @@ async def open_node(
                 clock=clock,
                 rng=random.Random(identity.id),
                 invite=folder.read_invite(),
-                admin_key=load_admin_key(genesis),
+                admin_key=admin_key,
+                voucher_key=find_voucher_key(folder, roster, admin_key),
                 score=None if make_scorer is None else make_scorer(genesis, folder),
                 name=config.name,
                 is_training=False,  # Peers would otherwise count it as a worker while it downloads.

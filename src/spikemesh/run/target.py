@@ -26,6 +26,7 @@ from spikemesh.run.config.parsing import check_ticket_prefix, find_folder
 from spikemesh.run.default_folder import get_default_folder, get_nodes_folder
 from spikemesh.run.download.bootstrap import advise_on_buckets
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.vouchers import split_link
 from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.swarm.codec.ticket import MAX_TICKET_CHARS
 from spikemesh.swarm.sync.peers import to_peer_address
@@ -43,6 +44,7 @@ class Target(NamedTuple):
     folder: RunFolder
     ticket: Ticket | None = None
     ticket_url: str = ""
+    link_secret: str = ""
 
 
 def resolve_target(run: str | Path, folder: Path | None) -> Target:
@@ -52,13 +54,16 @@ def resolve_target(run: str | Path, folder: Path | None) -> Target:
         TicketError: If `run` is none of the three, or if `folder` belongs to another run.
         TransportError: If a new node cannot read the page.
     """
+    link_secret = ""
+    if isinstance(run, str):
+        run, link_secret = split_link(run)
     ticket_url = get_ticket_url(str(run)) if is_url(run) else ""
     path = _find_pinned_folder(ticket_url, folder) if ticket_url else find_folder(run)
     if path is None:
         ticket = fetch_ticket(ticket_url) if ticket_url else decode_ticket(str(check_ticket_prefix(run)))
         run_folder = RunFolder(folder or get_default_folder(ticket.run_id))
         run_folder.require_joinable(ticket.run_id)
-        return Target(run_folder, ticket, ticket_url)
+        return Target(run_folder, ticket, ticket_url, link_secret)
 
     if folder is not None and folder.resolve() != path.resolve():
         problem = f"a separate folder applies only to a ticket, but {path} is a node's folder."
@@ -66,7 +71,7 @@ def resolve_target(run: str | Path, folder: Path | None) -> Target:
     origin = RunFolder(path).read_origin()
     if origin is None:
         return Target(RunFolder.open_existing(path))
-    return Target(RunFolder(path), decode_ticket(origin.ticket), origin.ticket_url)
+    return Target(RunFolder(path), decode_ticket(origin.ticket), origin.ticket_url, link_secret)
 
 
 def is_url(run: str | Path) -> bool:

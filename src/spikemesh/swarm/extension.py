@@ -44,6 +44,10 @@ class Extension:
         `run` has been canceled by then, but the transport still answers requests.
         """
 
+    def report_to_admin(self) -> bytes:
+        """Return what an admin's command on this machine may ask for. In a public run, that is the waiting list."""
+        return b""
+
     def statistics(self) -> Mapping[str, Any]:
         """Return the fields of `NodeStatistics` that this extension fills in. It is called twice a second."""
         return {}

@@ -90,6 +90,7 @@ class Node:
     Args:
         invite: The key pair of the invite that makes this node a member.
         admin_key: The run's admin key, if this machine has it.
+        voucher_key: The key pair that gets this node approved as a guest.
         score: Lets a sealer add points to the validation curve.
         name: The display name that peers see.
         is_training: Whether peers should expect updates from this node.
@@ -106,6 +107,7 @@ class Node:
         rng: random.Random,
         invite: Identity | None = None,
         admin_key: Identity | None = None,
+        voucher_key: Identity | None = None,
         score: Score | None = None,
         name: str = "",
         is_training: bool = True,
@@ -119,6 +121,7 @@ class Node:
         self.offload = offload
         self.id = identity.id
         self.name = name
+        self.voucher = None if voucher_key is None else sign_proof(ledger.run_id, self.id, voucher_key.private_key)
         self.is_training = is_training
         self.events = events or EventBus(clock)
         self.peers = PeerTable(self.id, clock, rng, self.events, self._is_member, self._is_established)
@@ -210,10 +213,11 @@ class Node:
         return self.ledger.roster.is_member(key, proof) or self.ledger.records.is_member(key)
 
     def _is_established(self, key: bytes) -> bool:
-        """Return whether a guest comes before strangers: it is invited, or its newest entry calls it established."""
+        """Return whether a guest comes before strangers: it is approved, or its newest entry calls it established."""
         roster = self.ledger.roster
         entry = self.ledger.records.guests.get(key)
-        return key in roster.invited_guests or (entry is not None and entry.is_established and key not in roster.banned)
+        is_listed = entry is not None and entry.is_established and key not in roster.banned
+        return is_listed or (roster.genesis.is_public and roster.guest_list.is_approved(key))
 
     def _is_guest(self) -> bool:
         return self.ledger.genesis.is_public and not self.context.is_member

@@ -19,7 +19,8 @@ from spikemesh.run.config.link import Link
 from spikemesh.swarm.codec import BlobPart, GetBlob, Hello, PeerInfo, Refusal, Welcome, decode_message, encode_message
 from spikemesh.swarm.crdt import Settings
 from spikemesh.swarm.crdt.aggregates import MIN_ROUND_S
-from spikemesh.swarm.crdt.moderation import InviteGuest, Steer
+from spikemesh.swarm.crdt.guest_list import Door
+from spikemesh.swarm.crdt.moderation import Steer
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.rpc import call_peer
 from testbed.simulator import run_in_virtual_time
@@ -29,6 +30,7 @@ from testbed.simulator.guests import (
     PUBLIC_GENESIS,
     QuadraticModel,
     SimulatedGuest,
+    approve,
     get_aggregator,
 )
 from testbed.simulator.memory_transport import MemoryTransport
@@ -141,12 +143,12 @@ async def test_organizer_sees_four_thousand_idle_keys_and_ends_the_attack(
     assert len(holders) == MIN_SLOTS and invited.node.id not in holders
     assert get_codes() == {Code.FLOOD_OF_KEYS}
 
-    await founder.admin.apply(InviteGuest("friend", invited.node.id))
+    await founder.admin.apply(approve(invited.node.id))
     await cluster.wait_until(lambda: invited.node.id in holders, timeout_s=2 * 60)
-    await founder.admin.apply(Steer(Settings(is_closed=True)))
+    await founder.admin.apply(Steer(Settings(door=Door())))
     await asyncio.sleep(2 * 60)
     assert set(holders) == {worker.node.id, invited.node.id} and invited.num_used
-    assert get_codes() == {Code.RUN_CLOSED}
+    assert get_codes() == {Code.APPLICANTS_WAITING}
     assert describe_aggregator(aggregator, founder).num_waiting == 0
     for task in tasks:
         task.cancel()

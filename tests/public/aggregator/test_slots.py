@@ -60,7 +60,7 @@ class Run:
     def is_admitted(self, key: bytes) -> bool:
         return key not in self.refused
 
-    def is_invited(self, key: bytes) -> bool:
+    def is_approved(self, key: bytes) -> bool:
         return key in self.invited
 
     def is_established(self, key: bytes) -> bool:
@@ -165,7 +165,7 @@ def test_an_endless_upload_does_not_hold_a_trial_slot(run: Run) -> None:
     assert NEWCOMER not in run.play(1, run.workers | SMALL_FLOOD)
 
 
-def test_invited_guests_get_slots_at_once_and_keep_them_until_the_invite_is_revoked(run: Run) -> None:
+def test_approved_guests_get_slots_at_once_and_come_before_the_open_door(run: Run) -> None:
     run.play(1, FLOOD | run.workers)
     invited = dict.fromkeys(KEYS[390:393], 1)
     run.invited.update(invited)
@@ -174,6 +174,14 @@ def test_invited_guests_get_slots_at_once_and_keep_them_until_the_invite_is_revo
     assert holders >= invited.keys() and len(holders) == run.slots.capacity and run.slots.num_on_trial == 1
     run.invited.clear()
     assert run.play(2 * TRIAL_ROUNDS, dict.fromkeys(SMALL_FLOOD, 100) | run.workers | invited).isdisjoint(invited)
+
+
+def test_fast_approved_guest_displaces_a_slow_approved_one(run: Run) -> None:
+    run.invited.update([*run.workers, NEWCOMER])
+    run.play(SPEED_ROUNDS, run.workers | FLOOD)
+    holders = run.play(2 * TRIAL_ROUNDS, run.workers | {NEWCOMER: 1000} | SMALL_FLOOD)
+    assert NEWCOMER in holders and holders.isdisjoint(SMALL_FLOOD)
+    assert not run.slots._slots[NEWCOMER].is_trial
 
 
 def test_refused_keys_lose_their_slots_and_their_lots() -> None:

@@ -18,13 +18,13 @@ from spikemesh.public.guest.state import Applying, Idle, Obstacle, Starting, Tra
 from spikemesh.public.limits import MIN_GRACE_S
 from spikemesh.run.config.link import Link
 from spikemesh.swarm.clock import run_inline
-from spikemesh.swarm.crdt.moderation import AddSealer, InviteGuest
+from spikemesh.swarm.crdt.moderation import AddSealer
 from spikemesh.swarm.ledger.ledger import Ledger
 from spikemesh.swarm.node import Node
 from testbed.simulator.cluster import Cluster
 from testbed.simulator.disk import MemoryStore
 from testbed.simulator.fixtures import THETA0, make_identity
-from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest, get_aggregator, get_guest
+from testbed.simulator.guests import PUBLIC_GENESIS, QuadraticModel, SimulatedGuest, approve, get_aggregator, get_guest
 from testbed.simulator.memory_transport import MemoryTransport
 
 ROUND_S = 16.0
@@ -58,8 +58,7 @@ async def test_newcomer_waits_through_a_restart_of_a_full_aggregator_and_finds_a
     options = {"screening": model.screening, "link": SLOW_LINK}
     founder = await cluster.start(0, **options)
     nodes = [await cluster.start(10 + index, founder, invite=None) for index in range(MIN_SLOTS)]
-    for index, node in enumerate(nodes):  # Otherwise, one of them would make room for a trial.
-        await founder.admin.apply(InviteGuest(f"guest{index}", node.id))
+    await founder.admin.apply(approve(*(node.id for node in nodes)))  # Otherwise, one would make room for a trial.
     training = asyncio.gather(*(SimulatedGuest(node, model).train() for node in nodes))
     await asyncio.sleep(3 * ROUND_S)
     newcomer = await open_newcomer(cluster, founder)

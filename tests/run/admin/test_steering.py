@@ -17,6 +17,7 @@ from spikemesh.run.monitor.divergence import find_divergence
 from spikemesh.run.monitor.public_statistics import AggregatorStatistics
 from spikemesh.run.monitor.statistics import SettingsChange, ValidationPoint
 from spikemesh.swarm.crdt import Settings
+from spikemesh.swarm.crdt.guest_list import Door
 from spikemesh.swarm.crdt.moderation import Steer, decide
 from spikemesh.swarm.roles.admin import make_draft
 from spikemesh.swarm.store import get_blob_path
@@ -32,7 +33,7 @@ def test_rival_decisions_about_different_settings_all_apply(names: list[str]) ->
     for name in names:
         rival = decide(INITIAL, Steer(Settings(**{name: VALUES[name]}))).decision
         records = records.with_decisions([rival])
-    assert records.roster.settings == Settings(**VALUES, is_closed=False)
+    assert records.roster.settings == Settings(**VALUES, door=Door(), apply_at="")
     assert records.roster.max_round_tokens == INITIAL.roster.max_round_tokens
 
 

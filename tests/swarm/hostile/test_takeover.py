@@ -111,7 +111,7 @@ def copy_signature(genuine: SignedManifest, forgery: Forgery) -> Forgery:
 @asynccontextmanager
 async def attack(backend: str, role: str, genesis: Genesis) -> AsyncIterator[Attack]:
     if role == "guest":
-        genesis = replace(genesis, is_public=True, max_audited_tokens=PUBLIC_GENESIS.max_audited_tokens)
+        genesis = replace(genesis, is_public=True, admission=PUBLIC_GENESIS.admission)
     async with open_run(backend, genesis) as run:
         yield Attack(run, role)
 

@@ -21,7 +21,7 @@ from spikemesh.notices import Code
 from spikemesh.run.admin.outcome import compare
 from spikemesh.swarm.codec.curve import sign_point
 from spikemesh.swarm.crdt import Genesis, Settings
-from spikemesh.swarm.crdt.curve import MAX_POINTS, CurvePoint, extend_curve, get_scored_tokens
+from spikemesh.swarm.crdt.manifest import MAX_POINTS, CurvePoint, extend_curve, get_scored_tokens
 from spikemesh.swarm.crdt.moderation import AddSealer, BanKey, RemoveSealer, Retract, Rollback, Steer, decide
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles import scorer

@@ -27,14 +27,14 @@ from spikemesh.swarm.codec import (
     encode_message,
 )
 from spikemesh.swarm.crdt import SyncMessage, make_push
-from spikemesh.swarm.crdt.moderation import BanKey, InviteGuest
+from spikemesh.swarm.crdt.moderation import BanKey
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync import priorities, uploads
 from spikemesh.swarm.sync.priorities import Priority
 from spikemesh.swarm.sync.uploads import UNMETERED_BYTES
 from testbed.simulator.cluster import Cluster
 from testbed.simulator.fixtures import make_proof, make_update, peer_id
-from testbed.simulator.guests import PUBLIC_GENESIS
+from testbed.simulator.guests import PUBLIC_GENESIS, approve
 from tests.swarm.hostile.attacks import agree_with, rewrite_replies
 
 pytestmark = pytest.mark.genesis(PUBLIC_GENESIS)
@@ -60,7 +60,7 @@ def small_allowances(monkeypatch: pytest.MonkeyPatch) -> None:
 async def start_founder(cluster: Cluster) -> Node:
     """Start a node that has something for every kind of request, and has been greeted by all keys."""
     founder = await cluster.start(0)
-    await founder.admin.apply(InviteGuest("guest", peer_id(INVITED)))
+    await founder.admin.apply(approve(peer_id(INVITED)))
     for seq in (1, 2, 3):
         await founder.publish(*make_update(0, seq, invite=None, run_id=cluster.run_id))
         if seq == 1:

@@ -1,4 +1,4 @@
-"""Tests of the commands that invite guests, close a run and ban many keys."""
+"""Tests of the commands that approve guests, open a run and ban many keys."""
 
 from __future__ import annotations
 
@@ -11,10 +11,13 @@ import pytest
 import spikemesh
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.recover.backup_file import get_backup_file_path, read_backup_file
+from spikemesh.swarm.codec.codes import format_code
+from spikemesh.swarm.crdt.guest_list import derive_code
 from testbed.hang import HANG_S, wait_until
 from testbed.simulator.fixtures import make_aggregate_update, make_entry, peer_id
-from tests.run.moderated import LOOPBACK, create_tiny_run, make_noise, open_stopped_ledger, set_options
+from tests.run.moderated import LOOPBACK, create_tiny_run, join_elsewhere, make_noise, open_stopped_ledger, set_options
 from tests.ui.cli.conftest import Run
 
 pytestmark = pytest.mark.long
@@ -66,21 +69,85 @@ def test_init_prepares_a_public_run(tmp_path: Path, text: Path, run: Run, monkey
     assert "graphics card that trains it has 2 GB" in out and "7 guests, your node needs a card of 2 GB and" in out
 
 
-def test_waiting_guest_trains_once_the_key_that_it_prints_is_invited(tmp_path: Path, text: Path, run: Run) -> None:
-    created = create_tiny_run(tmp_path / "admin", text, public=True, rounds=1)
+def test_waiting_guest_trains_once_its_code_is_approved(
+    tmp_path: Path, text: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    created = create_tiny_run(tmp_path / "admin", text, public=True, rounds=1, apply_at="https://example.org/t/1")
     events: list[Notice] = []
     with ThreadPoolExecutor(1) as thread, spikemesh.join(created, train=False) as admin:
-        options = {"data": text, "on_event": events.append, **LOOPBACK}
-        joining = thread.submit(spikemesh.join, admin.ticket, tmp_path / "guest", **options)
-        wait_until(lambda: Code.WAITING_FOR_INVITE in [event.code for event in events], lambda: events)
+        with monkeypatch.context() as patch:
+            patch.setenv(ADMIN_KEYS_VARIABLE, "/nonexistent")
+            options = {"data": text, "name": "ada", "on_event": events.append, **LOOPBACK}
+            joining = thread.submit(spikemesh.join, admin.ticket, tmp_path / "guest", **options)
+            wait_until(lambda: admin.applications().applicants, lambda: events)
         has_downloaded = Code.DOWNLOADING_INITIAL_WEIGHTS in [event.code for event in events]
-        key = next(event.fields["key"] for event in events if event.code == Code.WAITING_FOR_INVITE)
+        notice = next(event for event in events if event.code == Code.WAITING_FOR_INVITE)
+        (code,) = admin.applications().codes
         waiting_status = run("status", tmp_path / "guest")[2]
-        assert run("admin", "invite", admin.path, "ada", "--guest", key)[0] == 0
+        _, preview, refusal = run("admin", "approve", admin.path, "--waiting")
+        (tmp_path / "thread.txt").write_text(f"ada wrote:\n> Mine is {code.lower()}!", "utf-16")
+        assert run("admin", "approve", admin.path, "--file", tmp_path / "thread.txt", "--yes")[0] == 0
         with joining.result(HANG_S) as guest:
             guest.wait(HANG_S)
-    assert key in waiting_status
+    assert code in notice.text and "https://example.org/t/1" in notice.hint and code in waiting_status
+    assert code in preview and "ada" in preview and "--yes" in refusal
     assert not has_downloaded and guest.statistics().role == "guest" and guest.statistics().num_own_tokens
-    assert f"ada ({key[:10]})" in run("admin", "members", admin.path)[1]
-    assert "revoked the invite of the guest" in run("admin", "ban", admin.path, "--invite", "ada", "--yes")[1]
-    assert admin.members().revoked_invites == ("ada",) and not admin.members().invited_guests
+    assert code in run("admin", "members", admin.path)[1] and code in run("status", guest.path)[1]
+    assert "already approved" in run("admin", "approve", admin.path, code)[1]
+
+    # The same PC has a new key in the run that continues this one, and needs no second approval.
+    continued = spikemesh.create(tmp_path / "next", init_from=admin.path)
+    with (
+        spikemesh.join(continued, train=False, **LOOPBACK) as admin,
+        join_elsewhere(admin.ticket, tmp_path / "guest-next", data=text) as again,
+    ):
+        again.wait(HANG_S)
+    assert again.statistics().num_own_tokens and again.statistics().id != guest.statistics().id
+
+    assert "bans 1 guest" in run("admin", "ban", created.path, code, "--yes")[1]
+    assert (
+        not RunFolder(spikemesh.create(tmp_path / "third", init_from=created.path).path)
+        .read_genesis()
+        .admission.vouchers
+    )
+
+
+def test_personal_link_and_own_pc_need_no_approval(tmp_path: Path, text: Path, run: Run) -> None:
+    created = create_tiny_run(tmp_path / "admin", text, public=True, rounds=1000)
+    with spikemesh.join(created, train=False) as admin:
+        link = run("admin", "link", admin.path, "bo", "--pcs", "2")[1].strip()
+        with (
+            join_elsewhere(link, tmp_path / "bo", data=text) as bo,
+            spikemesh.join(admin.ticket, tmp_path / "own", data=text, **LOOPBACK) as own,
+        ):
+            wait_until(lambda: len(admin.members().approved_codes) == 2, admin.members)
+            assert bo.statistics().role == own.statistics().role == "guest"
+    assert "bo (1 of 2 PCs)" in run("admin", "members", admin.path)[1]
+    assert admin.create_link("cy", page="https://example.org/run").startswith("https://example.org/run/#pc-")
+    assert "withdrew the link bo" in run("admin", "ban", admin.path, "--invite", "bo", "--yes")[1]
+    assert list(admin.members().approved_codes.values()) == [""] and admin.members().revoked_invites == ("bo",)
+
+
+def test_door_and_floods_on_the_command_line(tmp_path: Path, text: Path, run: Run) -> None:
+    assert run("init", tmp_path / "private", "--preset", "tiny", "--open")[0] == 2
+    folder = tmp_path / "run"
+    assert "ADMITS EVERYBODY" in run("init", folder, "--public", "--open", "--preset", "tiny", "--data", text)[1]
+    set_options(folder, LOOPBACK)
+    page = tmp_path / "run-site" / "index.html"
+    for command, needs_approval in [(["close"], "true"), (["open", "--for", "2h", "--guests", "5"], "false")]:
+        assert run("admin", command[0], folder, *command[1:])[0] == 0
+        assert f'"needs_approval":{needs_approval}' in page.read_text("utf-8")
+    assert run("admin", "open", folder, "--guests", "5000")[0] == 2
+
+    codes = [format_code(derive_code(peer_id(100 + number))) for number in range(20)]
+    _, preview, refusal = run("admin", "approve", folder, *codes, "--yes")
+    assert "20 codes follow each other" in preview and "flood" in refusal
+    assert not spikemesh.open(folder).members().approved_codes
+    assert "approved 20 PCs" in run("admin", "approve", folder, *codes, "--yes", "--force")[1]
+    assert run("admin", "approve", folder, *codes[1:], "--withdraw", "--yes")[0] == 0
+    assert run("admin", "invite", folder, "ada", "--guest", peer_id(1).hex())[0] == 0
+    assert spikemesh.open(folder).members().approved_codes == {
+        codes[0]: "",
+        format_code(derive_code(peer_id(1))): "ada",
+    }
+    assert "found no code" in run("admin", "approve", folder, "hello")[2]

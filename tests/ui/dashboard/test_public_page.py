@@ -190,7 +190,7 @@ def test_workers_of_earlier_runs_take_no_rank_in_this_one(page: Page, folder: Ru
 
 
 def test_page_of_an_open_run_asks_for_no_invite(page: Page, folder: RunFolder) -> None:
-    show_state(page, parse_state(render(folder)), needs_invite=False)
+    show_state(page, parse_state(render(folder)), needs_approval=False)
     assert "anyone can join" in page.inner_text("#summary") and not page.is_visible("#invite-note")
 
 
@@ -199,7 +199,7 @@ def test_old_page_claims_neither_activity_nor_an_end(page: Page, folder: RunFold
     pace = {"tokens_per_s": 1, "duration_s": 2 * HOUR_S}
     page.clock.set_fixed_time(state["frozen_s"])
     show_state(
-        page, state, is_running=True, needs_invite=False, num_tokens=HOUR_S, budget_tokens=11 * HOUR_S, pace=pace
+        page, state, is_running=True, needs_approval=False, num_tokens=HOUR_S, budget_tokens=11 * HOUR_S, pace=pace
     )
     assert "is open" in page.inner_text("#summary") and "In 10 h" in get_fact(page, "Expected end").inner_text()
     for age_s, age in ((3 * HOUR_S, "3 h"), (3 * DAY_S, "3 days")):

@@ -109,9 +109,9 @@ def test_guest_controls_its_node_from_the_page_that_opens(page: Page, tmp_path: 
 
             page.goto(f"{url}#{secret}")
             expect(page).to_have_url(url)
-            expect(page.locator("#activity")).to_contain_text("waiting for an invitation")
-            key = page.inner_text("#advice code")
-            public_run.run_command("admin invite", aggregator.folder.path, "ada", "--guest", key)
+            expect(page.locator("#activity")).to_contain_text("waiting for the organizer's approval")
+            code = page.inner_text("#advice code")
+            public_run.run_command("admin approve", aggregator.folder.path, code)
             expect(get_fact(page, "Your rank")).to_contain_text("No. 1 of 1")
             expect(get_fact(page, "Your work")).to_contain_text("100.0 % of everybody's work")
             expect(get_fact(page, "Digest")).to_be_hidden()

@@ -16,6 +16,8 @@ from spikemesh.public.reasons import describe_pause
 from spikemesh.run.monitor.event_log import log_event
 from spikemesh.run.monitor.statistics import write_statistics
 from spikemesh.run.pause import Pause, write_pause
+from spikemesh.swarm.codec.codes import format_code
+from spikemesh.swarm.crdt.guest_list import derive_code
 from spikemesh.ui.dashboard.state import StateReader
 from spikemesh.ui.dashboard.volunteer import PAUSES, STEPS_OF_STARTING, UNUSED, Activity
 from spikemesh.utils.files.lock import folder_lock
@@ -77,5 +79,5 @@ def test_a_starting_node_says_what_it_waits_for(tmp_path: Path, has_run_before: 
             log_event(tmp_path, Notice.info(code, "text"))
             assert reader.read()["volunteer"].activity == STEPS_OF_STARTING[code]
         log_event(tmp_path, Notice.warning(Code.WAITING_FOR_INVITE, "text", key="c0ffee"))
-        assert "`c0ffee`" in reader.read()["volunteer"].activity.advice
+        assert f"`{format_code(derive_code(bytes.fromhex('c0ffee')))}`" in reader.read()["volunteer"].activity.advice
     assert "not helping" in reader.read()["volunteer"].activity.text

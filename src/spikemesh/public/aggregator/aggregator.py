@@ -105,6 +105,7 @@ class Aggregator:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self.queue.run(self._report_outage))
+                group.create_task(self.queue.door.run())
                 group.create_task(self._follow_forever())
                 group.create_task(self._close_forever())
         finally:
@@ -234,6 +235,7 @@ class Aggregator:
 
     async def hand_over(self) -> bool:
         """Publish all fragments that have arrived, and all credit. Return whether there was anything to publish."""
+        await self.queue.door.sign()
         has_published = False
         for _ in self.schedule.fragments:
             if self.queue.waiting:

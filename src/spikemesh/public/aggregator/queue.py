@@ -18,11 +18,12 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from spikemesh.errors import InvalidData, StoreError, TransportError
+from spikemesh.public.aggregator.doorkeeper import Doorkeeper
 from spikemesh.public.aggregator.guest_log import GuestLog
 from spikemesh.public.aggregator.schedule import TRANSFER_SHARE, Schedule
 from spikemesh.public.aggregator.slots import Slots
 from spikemesh.public.aggregator.traffic import AggregatorTraffic
-from spikemesh.public.limits import count_aggregates, find_rejection, get_round_s, lacks_invite
+from spikemesh.public.limits import count_aggregates, find_rejection, get_round_s
 from spikemesh.public.protocol import (
     FAULTS,
     MAX_OTHER_AGGREGATORS,
@@ -103,6 +104,7 @@ class GuestQueue:
         self._get_guests = get_guests
         self._get_inherited = get_inherited
         self._member_bytes = 0.0
+        self.door = Doorkeeper(node)
         self.slots = Slots(link, self._read_traffic(), secret, self)
         self._num_attempts = [Counter[bytes]() for _ in schedule.fragments]
         self._requests: asyncio.Queue[tuple[Update, Source]] = asyncio.Queue()
@@ -121,12 +123,11 @@ class GuestQueue:
         entry = self._get_guests().get(key)
         return entry.num_counted_tokens if entry is not None and entry.is_established else 0
 
-    def is_invited(self, key: bytes) -> bool:
-        return key in self._context.ledger.roster.invited_guests
+    def is_approved(self, key: bytes) -> bool:
+        return self.door.is_approved(key)
 
     def is_admitted(self, key: bytes) -> bool:
-        records = self._context.ledger.records
-        return key not in records.roster.banned and not lacks_invite(records, key)
+        return self.door.is_admitted(key)
 
     def _read_traffic(self) -> AggregatorTraffic:
         ledger = self._context.ledger
@@ -168,6 +169,7 @@ class GuestQueue:
             InvalidData: The record is malformed, or `key` has not signed it. This has no effect on any guest.
         """
         ledger = self._context.ledger
+        self.door.receive(key, submission)
         if submission.record is None:
             receipt = self._check_in(key)
         else:
@@ -192,8 +194,8 @@ class GuestQueue:
 
     def _check_in(self, key: bytes) -> Receipt:
         """Renew the slot of `key`, or give it one if one is free."""
-        if lacks_invite(self._context.ledger.records, key):
-            return self._make_receipt(key, "uninvited")
+        if not self.is_admitted(key) and key not in self._context.ledger.roster.banned:
+            return self._make_receipt(key, "unapproved")
         has_slot = self.is_admitted(key) and self.slots.take(key)
         if self._get_held(key):
             return self._make_receipt(key, "downloading" if key in self.downloading else "queued")
@@ -215,8 +217,8 @@ class GuestQueue:
             self.log.count_rejection(update, rejection)
             return self._make_receipt(key, "judged", Outcome(update.seq, rejection, index))
 
-        if lacks_invite(self._context.ledger.records, key):
-            return self._make_receipt(key, "uninvited")
+        if not self.is_admitted(key):
+            return self._make_receipt(key, "unapproved")
         max_attempts = MAX_ESTABLISHED_ATTEMPTS if self.is_established(key) else 1
         if held is not None or key in self.downloading or self._num_attempts[index][key] >= max_attempts:
             return self._make_receipt(key, "later")

@@ -1,8 +1,9 @@
 """Decide which guests an aggregator takes, so that its slots go to those who contribute the most tokens.
 
 A key starts in a trial slot, which is drawn by lot. If its work counts there, it moves to a regular slot, which it
-keeps until a far faster guest needs it. Time is counted in rounds, so no slot expires while the aggregator sleeps. See
-docs/design/aggregation.md.
+keeps until a far faster guest needs it. An approved key comes before all that the open door has let in, and needs a
+trial only if other approved keys fill the regular slots. Time is counted in rounds, so no slot expires while the
+aggregator sleeps. See docs/design/aggregation.md.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class KeyFacts(Protocol):
     def is_admitted(self, key: bytes) -> bool:
         """Return whether the key may have a slot at all."""
 
-    def is_invited(self, key: bytes) -> bool: ...
+    def is_approved(self, key: bytes) -> bool: ...
 
     def is_established(self, key: bytes) -> bool: ...
 
@@ -175,18 +176,18 @@ class Slots:
         for key in strongest_first[num_kept:]:
             self._remove(key)
         for key in strongest_first[count_regular_slots(num_kept) : num_kept]:
-            self._slots[key].is_trial = not self._facts.is_invited(key)
+            self._slots[key].is_trial = True
 
         for key in strongest_first[:num_kept]:
             slot = self._slots.get(key)
-            if slot is not None and slot.is_trial_over and self._free_regular_slot(slot.speed):
+            if slot is not None and slot.is_trial_over and self._free_regular_slot(key, slot.speed):
                 slot.is_trial = False
                 self._trials_passed.append(True)
 
         # A guest whose trial is over trains on for as long as nobody else wants its slot.
         leaving = [key for key in strongest_first if key in self._slots and self._slots[key].is_trial_over]
         for key in self._draw(self.capacity):
-            if not self._add(key) and leaving:
+            if not self._add(key) and leaving and self._facts.is_approved(key) >= self._facts.is_approved(leaving[-1]):
                 self._remove(leaving.pop())
                 self._add(key)
         self._num_losers = len(self._applicants)
@@ -199,8 +200,6 @@ class Slots:
         entry_rounds = math.ceil(entry_s / traffic.round_s)
         for key, slot in list(self._slots.items()):
             slot.end_round()
-            if self._facts.is_invited(key):  # The invite may be newer than the slot.
-                slot.is_trial = False
             max_idle = entry_rounds + grace_rounds
             if slot.is_trial:
                 max_idle = entry_rounds + (TRIAL_ROUNDS if slot.has_delivered or key in delivering else 0)
@@ -211,16 +210,18 @@ class Slots:
         self._applicants = set(filter(self._facts.is_admitted, self._applicants))
 
     def _add(self, key: bytes) -> bool:
-        """Give `key` a regular slot if its invite or its known speed earns one, or else a free slot for a trial."""
-        is_invited = self._facts.is_invited(key)
+        """Give `key` a regular slot if its approval or its known speed earns one, or else a slot for a trial."""
         speed = self._past_speeds.get(key, self._facts.get_known_speed(key))
         max_holders = max(self.capacity, len(self._slots))
-        if is_invited or self._free_regular_slot(speed):
-            if len(self._slots) == max_holders and not self._displace_weakest():
+        if self._free_regular_slot(key, speed):
+            if len(self._slots) == max_holders and not self._displace_weakest(key):
                 return False
             slot = _Slot(is_trial=False, round_tokens=0.0, speed_when_heard=speed)
             slot.recent_tokens.extend([speed] * SPEED_ROUNDS)
         elif len(self._slots) < self.capacity and not self._exceeds_new_keys(key):
+            slot = _Slot()
+        elif self._facts.is_approved(key) and not all(map(self._facts.is_approved, self._slots)):
+            self._displace_weakest(key)
             slot = _Slot()
         else:
             return False
@@ -229,33 +230,39 @@ class Slots:
         return True
 
     def _exceeds_new_keys(self, key: bytes) -> bool:
+        if self._facts.is_approved(key):
+            return False
         is_established = self._facts.is_established
         return not is_established(key) and sum(not is_established(holder) for holder in self._slots) >= MAX_NEW_KEYS
 
-    def _free_regular_slot(self, speed: float) -> bool:
+    def _free_regular_slot(self, key: bytes, speed: float) -> bool:
         """Return whether a guest with this speed gets a regular slot, and displace the slowest one if that takes it."""
-        if not speed:
+        is_approved = self._facts.is_approved(key)
+        if not (speed or is_approved):
             return False
-        regular = [key for key, slot in reversed(self._slots.items()) if not slot.is_trial]
+        regular = [holder for holder, slot in reversed(self._slots.items()) if not slot.is_trial]
         if len(regular) < count_regular_slots(self.capacity):
             return True
         slowest = min(regular, key=self._rank)
-        if self._facts.is_invited(slowest) or DISPLACING_SPEEDUP * self._slots[slowest].speed > speed:
-            return False
-        self._remove(slowest)
-        return True
+        if is_approved != self._facts.is_approved(slowest):
+            wins = is_approved
+        else:
+            wins = speed > 0 and speed >= DISPLACING_SPEEDUP * self._slots[slowest].speed
+        if wins:
+            self._remove(slowest)
+        return wins
 
-    def _displace_weakest(self) -> bool:
-        """Free the newest trial slot, or else the slot of the slowest guest. Return False if all are invited."""
+    def _displace_weakest(self, key: bytes) -> bool:
+        """Free the newest trial slot for `key`, or else the slowest guest's. Only an approved key displaces another."""
         weakest = min(reversed(self._slots), key=self._rank, default=None)
-        if weakest is None or self._facts.is_invited(weakest):
+        if weakest is None or self._facts.is_approved(weakest) > self._facts.is_approved(key):
             return False
         self._remove(weakest)
         return True
 
     def _rank(self, key: bytes) -> tuple[bool, bool, float]:
         slot = self._slots[key]
-        return self._facts.is_invited(key), not slot.is_trial, slot.speed
+        return self._facts.is_approved(key), not slot.is_trial, slot.speed
 
     def _remove(self, key: bytes) -> None:
         slot = self._slots.pop(key)
@@ -271,7 +278,7 @@ class Slots:
 
         def compute_order(key: bytes) -> tuple[bool, bool, bytes]:
             has_had_turn = key in self._past_speeds
-            return not self._facts.is_invited(key), has_had_turn, blake3(key, key=self._secret).digest()
+            return not self._facts.is_approved(key), has_had_turn, blake3(key, key=self._secret).digest()
 
         return heapq.nsmallest(count, self._applicants, key=compute_order)
 

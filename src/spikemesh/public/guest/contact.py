@@ -7,6 +7,7 @@ from collections.abc import Collection
 
 from spikemesh.errors import InvalidData, OtherProtocol, PeerRefused, PeerUnreachable
 from spikemesh.public.protocol import Receipt, Submission, TokenReport, send_submission
+from spikemesh.swarm.codec.records import MAX_LABEL_CHARS
 from spikemesh.swarm.crdt import Record, derive_aggregate_key
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.sync.gossip import REDIAL_TIMEOUT_S
@@ -63,6 +64,8 @@ class Contact:
             aggregate_seq=0 if tip is None else tip.seq,
             was_downloaded=was_downloaded,
             tokens=tokens,
+            name=self._node.name[:MAX_LABEL_CHARS],
+            voucher=self._node.voucher,
         )
         if self._node.context.has_started.is_set():
             receipt = await self._ask_peer(aggregator, submission)

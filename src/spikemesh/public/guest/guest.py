@@ -26,12 +26,13 @@ from spikemesh.public.limits import (
     count_aggregates,
     find_rejection,
     get_round_s,
-    lacks_invite,
 )
 from spikemesh.public.protocol import Receipt, Rejection
 from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import PART_BYTES
+from spikemesh.swarm.codec.codes import format_code
 from spikemesh.swarm.crdt import Record, RecordSet
+from spikemesh.swarm.crdt.guest_list import derive_code
 from spikemesh.swarm.events import describe_damaged_file
 from spikemesh.swarm.node import Node
 from spikemesh.utils.files.scratch import Blob
@@ -131,13 +132,14 @@ class Guest:
             PeerUnreachable: If no aggregator answers, and the caller should try again.
         """
         node = self.node
-        is_uninvited = lacks_invite(node.ledger.records, node.id)
+        records = node.ledger.records
+        must_apply = not (records.admits_guest(node.id) or node.voucher or records.roster.guest_list.door.is_open)
         is_small = node.ledger.genesis.init_bytes <= SMALL_MODEL_BYTES
-        if node.role != "guest" or (is_small and not is_uninvited):
+        if node.role != "guest" or (is_small and not must_apply):
             await download()
             return
-        if is_uninvited:  # Its user can ask for an invite even while the aggregators sleep.
-            self._report_wait(Obstacle.UNINVITED)
+        if must_apply:  # Its user can post its code even while the aggregators sleep.
+            self._report_wait(Obstacle.UNAPPROVED)
         self._need = _Need.STARTING
         await self._wait_for_slot()
         checking_in = asyncio.ensure_future(self._take_turns())
@@ -233,8 +235,8 @@ class Guest:
             return Applying()
         if answer.receipt.state == "full":
             return Waiting(Obstacle.FULL)
-        if answer.receipt.state == "uninvited":
-            return Waiting(Obstacle.UNINVITED)
+        if answer.receipt.state == "unapproved":
+            return Waiting(Obstacle.UNAPPROVED)
         if self._need is _Need.STARTING:
             return Starting()
         if self._count_lacking_rounds(answer) * self.round_s > self._transfer_patience_s:
@@ -282,7 +284,7 @@ class Guest:
             if isinstance(self.state, Starting):
                 return
             self._num_tries_left = math.inf  # An aggregator's sleep must not let the waiting crowd in.
-            self._report_wait(Obstacle.UNINVITED if answer.receipt.state == "uninvited" else Obstacle.FULL)
+            self._report_wait(Obstacle.UNAPPROVED if answer.receipt.state == "unapproved" else Obstacle.FULL)
             await self.node.clock.sleep(self._turn_s)
         if self._contact.has_met_other_protocol():  # Other guests have the model, but this one could not train it.
             raise OtherProtocol("an aggregator uses another version of spikemesh")
@@ -296,7 +298,7 @@ class Guest:
         if now_s >= self._next_reminders_s.get(obstacle, -math.inf):
             self._next_reminders_s[obstacle] = now_s + REMINDER_PERIOD_S
             is_full = obstacle is Obstacle.FULL
-            self.node.events.emit(_describe_wait_for_slot() if is_full else _describe_wait_for_invite(self.node.id))
+            self.node.events.emit(_describe_wait_for_slot() if is_full else _describe_wait_for_approval(self.node))
 
     @property
     def _turn_s(self) -> float:
@@ -464,10 +466,16 @@ def _describe_wait_for_slot() -> Notice:
     return Notice.warning(Code.WAITING_FOR_SLOT, text, hint=hint)
 
 
-def _describe_wait_for_invite(key: bytes) -> Notice:
-    text = "the run takes only invited guests, so this node waits. It neither trains nor downloads the model"
-    hint = (
-        "Leave this running, and it starts by itself once it is invited. Ask the run's admin to run "
-        f"`spikemesh admin invite FOLDER NAME --guest {key.hex()}`."
-    )
-    return Notice.warning(Code.WAITING_FOR_INVITE, text, hint=hint, key=key.hex())
+def _describe_wait_for_approval(node: Node) -> Notice:
+    roster = node.ledger.roster
+    code = format_code(derive_code(node.id))
+    apply_at = roster.settings.apply_at
+    text = f"this PC is waiting for the organizer's approval. Its code is {code}"
+    request = f"Post this code at {apply_at}" if apply_at else "Send the organizer this code"
+    if derive_code(node.id) in roster.guest_list.withdrawn:
+        text = f"the organizer has withdrawn the approval of this PC, whose code is {code}"
+        request = "The approval of this PC was withdrawn. To ask why, send the organizer this code"
+    elif node.voucher is not None:
+        request = f"Your link or earlier approval is used up, or the organizer's PC is off. {request}"
+    hint = f"{request} and leave spikemesh running. It downloads nothing yet, and starts by itself once it is approved."
+    return Notice.warning(Code.WAITING_FOR_INVITE, text, hint=hint, key=node.id.hex(), request=request)

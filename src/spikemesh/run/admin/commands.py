@@ -15,25 +15,27 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from spikemesh.errors import first_expected_error, require_extras
+from spikemesh.errors import ModerationError, first_expected_error, require_extras
 from spikemesh.notices import Code, Notice
+from spikemesh.run.admin.applicants import WaitingList
 from spikemesh.run.admin.execution import Command, Reply, execute
 from spikemesh.run.admin.mailbox import send_command
 from spikemesh.run.admin.outcome import Outcome
 from spikemesh.run.admin.preview import add_context, make_preview, undo_wrong_sum
 from spikemesh.run.config.parsing import check_invite_name
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.keys import make_ticket, require_admin_key
+from spikemesh.run.keys import get_public_ticket, make_ticket, require_admin_key
 from spikemesh.run.merged_weights import read_records
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.restore.points import list_pins
 from spikemesh.run.restore.validation import import_point
 from spikemesh.run.startup import connect_to_run, open_node
+from spikemesh.run.target import TICKET_NAME, get_ticket_url
+from spikemesh.run.vouchers import derive_link_key, derive_link_secret
+from spikemesh.swarm.codec.records import find_voucher_problems
 from spikemesh.swarm.crdt import RecordSet
-from spikemesh.swarm.crdt.moderation import (
-    Action,
-    AddInvite,
-)
+from spikemesh.swarm.crdt.guest_list import Voucher, derive_code
+from spikemesh.swarm.crdt.moderation import Action, AddInvite, AddVoucher
 
 
 def invite(folder: RunFolder, model: ModelFunctions, name: str) -> Outcome:
@@ -42,6 +44,37 @@ def invite(folder: RunFolder, model: ModelFunctions, name: str) -> Outcome:
     command = Command(action=AddInvite(name, key.id))
     reply = _send(folder, model, command)
     return replace(add_context(reply.outcome, command, reply), ticket=make_ticket(folder, reply.peers, key))
+
+
+def create_link(folder: RunFolder, model: ModelFunctions, name: str, num_pcs: int, page_url: str | None) -> Outcome:
+    """Create a personal link, and return an outcome that has it as its ticket."""
+    admin = require_admin_key(folder.read_genesis())
+    secret = derive_link_secret(admin, folder.read_run_id(), check_invite_name(name))
+    voucher = Voucher(derive_code(derive_link_key(secret).id), num_pcs, name)
+    for problem in find_voucher_problems(voucher):
+        raise ValueError(problem)
+    page = None if page_url is None else get_ticket_url(page_url).removesuffix(TICKET_NAME)
+    require_own_aggregator(folder)
+    command = Command(action=AddVoucher(voucher))
+    reply = _send(folder, model, command)
+    link = f"{page or get_public_ticket(folder)}#{secret}"
+    return replace(add_context(reply.outcome, command, reply), ticket=link)
+
+
+def require_own_aggregator(folder: RunFolder) -> None:
+    """Raise `ModerationError` if this node could not count the guests of a link or an opening."""
+    roster = read_records(folder.path).roster
+    if roster.genesis.is_public and folder.read_node_id() not in (None, *roster.sealers):
+        raise ModerationError(
+            "only an aggregator with the admin key can count who comes in, and this node is no aggregator.",
+            hint="Run the command in the folder of such a node, or approve codes with `spikemesh admin approve`.",
+        )
+
+
+def list_applicants(folder: RunFolder) -> WaitingList:
+    """Return who waits for approval at the running node. A stopped one knows nobody."""
+    reply = send_command(folder, Command(lists_applicants=True))
+    return WaitingList() if reply is None else reply.waiting
 
 
 def sync(folder: RunFolder, model: ModelFunctions) -> Outcome:

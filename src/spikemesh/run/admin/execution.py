@@ -14,6 +14,7 @@ import contextlib
 import msgspec
 
 from spikemesh.errors import ModerationError, StoreCorrupt, StoreError, TicketError
+from spikemesh.run.admin.applicants import WaitingList
 from spikemesh.run.admin.outcome import Outcome, compare
 from spikemesh.run.costs.consent import accept_costs
 from spikemesh.run.folder import RunFolder
@@ -61,6 +62,7 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
         force: Whether to sign a history reset although that undoes a newer one, which this node has not adopted yet.
         should_seal: Whether a sealer should seal.
         precedes_decision: Whether this is the sync before a decision. It then fails if the node has no admin key.
+        lists_applicants: Whether the reply should say who waits for approval.
     """
 
     action: Action | None = None
@@ -69,6 +71,7 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
     force: bool = False
     should_seal: bool = False
     precedes_decision: bool = False
+    lists_applicants: bool = False
 
     @property
     def is_decision(self) -> bool:
@@ -84,6 +87,7 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
         num_reached_buckets: The number of buckets that were.
         is_behind: Whether the sync ended before the node had caught up with them.
         sum_check: Whether the node had by then found a manifest whose sum is wrong, or had taken one on trust.
+        waiting: Who waits for approval, if the command has asked for that.
     """
 
     outcome: Outcome
@@ -92,6 +96,7 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
     num_reached_buckets: int
     is_behind: bool
     sum_check: SumCheck
+    waiting: WaitingList = WaitingList()
 
 
 async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
@@ -122,6 +127,7 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
     sum_check = node.ledger.sum_check
     outcome = await _sign_and_deliver(node, folder, command)
     addresses = [node.transport.address, *(peer.address for peer in node.find_members())]
+    report = node.extension.report_to_admin() if command.lists_applicants else b""
     return Reply(
         outcome=outcome,
         peers=tuple(map(to_peer_info, addresses[:MAX_TICKET_PEERS])),
@@ -129,6 +135,7 @@ async def execute(node: Node, folder: RunFolder, command: Command) -> Reply:
         num_reached_buckets=num_reached_buckets,
         is_behind=is_behind,
         sum_check=sum_check,
+        waiting=msgspec.msgpack.decode(report, type=WaitingList) if report else WaitingList(),
     )
 
 

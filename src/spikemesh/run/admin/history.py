@@ -27,7 +27,9 @@ from spikemesh.run.merged_weights import (
     read_stored_delta,
 )
 from spikemesh.run.model_functions import ModelFunctions
+from spikemesh.swarm.codec.codes import find_codes, format_code
 from spikemesh.swarm.crdt import WEIGHT_ONE, AggregateEntry, RecordSet, Roster, Update
+from spikemesh.swarm.crdt.guest_list import Approval, GuestList, derive_code
 from spikemesh.swarm.crdt.records import FULL_SHARE, derive_aggregate_key
 from spikemesh.swarm.crdt.rounds import find_rounds
 from spikemesh.swarm.crdt.tallies import Entry
@@ -87,7 +89,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         key: The node's public key as 64 hex digits. Commands accept the first few digits.
         name: The node's display name, which it chose itself.
-        invite: The name of the invite that it last used, or "".
+        invite: The name of the invite that it last used, or of a guest's approval or personal link, or "".
         role: "sealer" (in a public run "aggregator"), "member", "guest", "banned", or "revoked" if its invite is
             revoked.
         num_updates: The number of its updates that are part of the model, including those in aggregates.
@@ -98,6 +100,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         reputation: For a guest, the moving average of its updates' scores, as the newest aggregate that lists it
             reports. It is near 0 for noise.
         standing: For a guest, whether its updates pass screening, or have done so before.
+        code: For a guest, the code that its owner has posted.
+        is_from_open_door: Whether it is a guest that came in while the run was open, and has not been approved since.
     """
 
     key: str
@@ -111,33 +115,62 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     last_time_s: int | None
     reputation: float | None = None
     standing: Standing | None = None
+    code: str = ""
+    is_from_open_door: bool = False
+
+
+class PersonalLink(msgspec.Struct, frozen=True, kw_only=True):
+    """An active personal link, for `num_pcs` PCs of which `num_used` have joined."""
+
+    name: str
+    num_pcs: int
+    num_used: int
 
 
 class Members(msgspec.Struct, frozen=True, kw_only=True):
     """A run's members, those with the most updates first, its sealers' keys, and the names of its invites.
 
-    `invited_guests` has the name of each active invite for a guest, by the guest's key.
+    `approved_codes` has the active approvals, including those of PCs that have not trained yet. Each code has the name
+    of its approval or its personal link, or "".
     """
 
     members: tuple[Member, ...]
     sealers: tuple[str, ...]
     active_invites: tuple[str, ...]
     revoked_invites: tuple[str, ...]
-    invited_guests: dict[str, str]
+    approved_codes: dict[str, str]
+    links: tuple[PersonalLink, ...]
 
 
 def read_members(folder: RunFolder) -> Members:
     """Return who contributes what, as far as the node in `folder` has received it."""
     records = read_records(folder.path)
     roster = records.roster
-    invites = (*roster.invites.values(), *roster.guest_invites.values())
+    guest_list = roster.guest_list
+    named = [entry for entry in (*guest_list.approvals.values(), *guest_list.vouchers.values()) if entry.name]
+    revoked = [invite.name for invite in roster.invites.values() if invite.key in roster.revoked]
+    revoked += [entry.name for entry in named if entry.code in guest_list.withdrawn]
     return Members(
         members=list_members(records),
         sealers=tuple(key.hex() for key in records.sealers_in_turn),
         active_invites=tuple(invite.name for invite in roster.invites.values() if roster.is_invite_active(invite.key)),
-        revoked_invites=tuple(invite.name for invite in invites if invite.key in roster.revoked),
-        invited_guests={key.hex(): roster.guest_invites[key].name for key in sorted(roster.invited_guests)},
+        revoked_invites=tuple(revoked),
+        approved_codes={
+            format_code(code): _get_approval_name(guest_list, code)
+            for code, approval in guest_list.approvals.items()
+            if approval.opening is None and code not in guest_list.withdrawn
+        },
+        links=tuple(
+            PersonalLink(name=link.name, num_pcs=link.num_pcs, num_used=guest_list.count_uses(code))
+            for code, link in guest_list.vouchers.items()
+            if link.name and code not in guest_list.withdrawn
+        ),
     )
+
+
+def _get_approval_name(guest_list: GuestList, code: bytes) -> str:
+    approval = guest_list.approvals.get(code, Approval(code))
+    return guest_list.vouchers.get(approval.voucher, approval).name
 
 
 def list_members(records: RecordSet) -> tuple[Member, ...]:
@@ -165,10 +198,13 @@ def _describe_member(records: RecordSet, key: bytes, *, was_established: bool) -
     signed = last or records.get_latest(derive_aggregate_key(key))  # Not every aggregator trains.
     credit = records.count_credit(key)
     entry = None if last is None else last.find_entry(key)
+    guest_list = records.roster.guest_list
+    code = derive_code(key)
+    approval = guest_list.approvals.get(code, Approval(code, opening=guest_list.opening))
     return Member(
         key=key.hex(),
         name="" if signed is None else signed.name,
-        invite="" if last is None else _get_invite_name(records.roster, last),
+        invite=_get_approval_name(guest_list, code) or ("" if last is None else _get_invite_name(records.roster, last)),
         role=_find_role(records.roster, key, last),
         num_updates=credit.num_updates,
         num_tokens=credit.num_tokens,
@@ -177,6 +213,8 @@ def _describe_member(records: RecordSet, key: bytes, *, was_established: bool) -
         last_time_s=None if signed is None else signed.time_s,
         reputation=None if entry is None else entry.reputation,
         standing=None if entry is None else _find_standing(entry, was_established=was_established),
+        code="" if entry is None else format_code(code),
+        is_from_open_door=entry is not None and approval.opening is not None,
     )
 
 
@@ -322,9 +360,17 @@ def find_update(records: RecordSet, prefix: str) -> bytes:
 def find_key(folder: RunFolder, records: RecordSet, prefix: str) -> bytes:
     """Return the only key that starts with the hex digits `prefix`, of the run's workers and the node's member peers.
 
-    A complete key need not be known.
+    A complete key need not be known. A guest with credit can also be named by its code.
     """
     members = list_members(records)
+    for code in find_codes(prefix).codes:
+        for key in records.guests:
+            if derive_code(key) == code:
+                return key
+        raise ModerationError(
+            f"no guest with credit has the code {format_code(code)}.",
+            hint="Withdraw its approval with `spikemesh admin approve FOLDER CODE --withdraw`.",
+        )
     if any(invite.name == prefix for invite in records.roster.invites.values()):
         raise ModerationError(
             f"{prefix!r} is the name of an invite and not a key.",

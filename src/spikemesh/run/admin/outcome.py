@@ -12,8 +12,10 @@ import msgspec
 
 from spikemesh.notices import Notice
 from spikemesh.run.monitor.steering import iter_changes
+from spikemesh.swarm.codec.codes import format_code
 from spikemesh.swarm.crdt import Record, RecordSet, Update
 from spikemesh.swarm.crdt.credit import add_up_credit
+from spikemesh.swarm.crdt.guest_list import derive_code
 from spikemesh.swarm.crdt.rounds import find_rounds
 from spikemesh.utils.titles import SealerTitle, get_sealer_title
 from spikemesh.utils.units import format_count
@@ -89,8 +91,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         num_removed_points: The number of points that the validation curve loses with their sealers.
         pin: The path at which this node has pinned the model from before the command, if it has.
         revoked_invites: The names of the invites that it revoked.
-        invited_guests: The keys of the guests that it invited.
-        uninvited_guests: The keys of the guests that lost their invites.
+        approved_codes: The codes of the guests that it approved.
+        withdrawn_codes: The codes whose approvals it withdrew, other than by banning their keys.
+        withdrawn_links: The names of the personal links that it withdrew.
         excluded_keys: The keys that it banned, or that lost their membership with their invite.
         banned_guests: The guests among them that have credit, those with the most tokens first.
         unpublished_keys: Further keys that lost it. They are peers of this node that have not published an update.
@@ -111,7 +114,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         raised_costs: The costs of a typical worker that rise so far that it must agree first, or "".
         loss_before_nats: The evaluation loss with the removed updates. None if none are removed, or it is unknown.
         loss_after_nats: The evaluation loss without them.
-        ticket: The ticket of a new invite. It is a secret.
+        ticket: The ticket of a new invite, or a new personal link. It is a secret.
     """
 
     is_public: bool = False
@@ -142,8 +145,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     num_removed_points: int = 0
     pin: str | None = None
     revoked_invites: tuple[str, ...] = ()
-    invited_guests: tuple[str, ...] = ()
-    uninvited_guests: tuple[str, ...] = ()
+    approved_codes: tuple[str, ...] = ()
+    withdrawn_codes: tuple[str, ...] = ()
+    withdrawn_links: tuple[str, ...] = ()
     excluded_keys: tuple[str, ...] = ()
     banned_guests: tuple[GuestWork, ...] = ()
     unpublished_keys: tuple[str, ...] = ()
@@ -198,8 +202,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             risks["later training"] = (
                 f"training that this node has not seen may be discarded, unless another {title.noun} still has it"
             )
-        targets = {*self.excluded_keys, *self.uninvited_guests}
-        has_bystanders = any(guest.key not in targets for guest in self.removed_guests)
+        others = [guest.key for guest in self.removed_guests if guest.key not in self.excluded_keys]
+        has_bystanders = any(format_code(derive_code(bytes.fromhex(key))) not in self.withdrawn_codes for key in others)
         if not self.is_rollback and (has_bystanders or self.num_unlisted_aggregates):
             risks["guests' work"] = (
                 "aggregates are removed in whole rounds, so every guest in such a round loses that work and its credit"
@@ -256,6 +260,10 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
     removed_after = new.resets[after.manifest.body.reset].removed_sealers
     founder = set(new.decisions[after.manifest.body.run_id].body.sealers)
     without_decision = RecordSet(old, after.manifest, after.tail)
+    # Other decisions only record the approvals that credit has implied.
+    is_approval = new.settings == old.settings and new.highest_reset == old.highest_reset
+    approved = [code for code, entry in new.guest_list.approvals.items() if entry != old.guest_list.approvals.get(code)]
+    withdrawn = new.guest_list.withdrawn - old.guest_list.withdrawn - set(map(derive_code, new.banned - old.banned))
     return Outcome(
         is_public=new.genesis.is_public,
         has_reset=after.manifest.body.reset != before.manifest.body.reset,
@@ -270,8 +278,9 @@ def compare(before: RecordSet, after: RecordSet) -> Outcome:
         num_unlisted_aggregates=sum(len(round_.positions) for round_ in find_rounds(removed) if not round_.is_finished),
         num_restored_updates=_count_updates(_list_lost(after, before)),
         revoked_invites=tuple(old.invites[key].name for key in revoked),
-        invited_guests=_format_keys(new.invited_guests - old.invited_guests),
-        uninvited_guests=_format_keys(old.invited_guests - new.invited_guests),
+        approved_codes=tuple(map(format_code, approved)) if is_approval else (),
+        withdrawn_codes=tuple(map(format_code, sorted(withdrawn & new.guest_list.approvals.keys()))),
+        withdrawn_links=tuple(link.name for code, link in new.guest_list.vouchers.items() if code in withdrawn),
         excluded_keys=_format_keys((new.banned | left_out) - old.banned),
         banned_guests=_list_credit(before, new.banned - old.banned),
         kept_keys=_format_keys({key for invite in revoked for key in new.revoked[invite]}),

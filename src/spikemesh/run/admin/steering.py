@@ -31,7 +31,8 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True):
         learning_rate: The peak of the schedule.
         round_s: The length of a guest's round in seconds. None in a private run.
         round_steps: The number of steps in a member's round.
-        is_closed: Whether the admin has closed the run to new keys.
+        is_closed: Whether a new guest needs an approval, because the run is not open to an unlimited number.
+        apply_at: Where volunteers should post their codes, or "".
         changes: What the admin has changed, oldest first.
     """
 
@@ -41,6 +42,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True):
     round_s: float | None
     round_steps: int | None
     is_closed: bool
+    apply_at: str
     changes: tuple[SettingsChange, ...]
 
 
@@ -55,7 +57,8 @@ def read_settings(folder: RunFolder) -> RunSettings:
         learning_rate=settings.learning_rate,
         round_s=compute_round_s(roster) if roster.genesis.is_public else None,
         round_steps=None if round_tokens is None else round_tokens // count_step_tokens(roster.genesis),
-        is_closed=bool(settings.is_closed),
+        is_closed=roster.genesis.is_public and not roster.guest_list.door.admits_all,
+        apply_at=settings.apply_at or "",
         changes=list_changes(roster),
     )
 

@@ -94,8 +94,8 @@ def advise_on_buckets(urls: Sequence[str]) -> str:
     return f"A node reads and writes a bucket with your credentials. If you want that for the ticket's, pass {flags}."
 
 
-def make_contact(ticket: Ticket, folder: RunFolder, ticket_url: str = "") -> Contact:
-    """Return whom the node in `folder` contacts with this ticket, which may have come from a URL."""
+def make_contact(ticket: Ticket, folder: RunFolder, ticket_url: str = "", link_secret: str = "") -> Contact:
+    """Return whom the node in `folder` contacts with this ticket, which may have come from a URL or a personal link."""
     invite = None if ticket.invite is None else Identity(ticket.invite)
     peers = {peer.id: to_peer_address(peer) for peer in ticket.peers}
     if not ticket.is_public:
@@ -110,7 +110,7 @@ def make_contact(ticket: Ticket, folder: RunFolder, ticket_url: str = "") -> Con
     for known in folder.read_peers():
         if known.id in peers and (is_repeated or not peers[known.id].has_route):
             peers[known.id] = known
-    origin = Origin(text, ticket_url)
+    origin = Origin(text, ticket_url, link_secret or ("" if saved is None else saved.link_secret))
     return Contact(ticket.run_id, tuple(peers.values()), invite, ticket.relays, origin, ticket.buckets)
 
 

@@ -89,7 +89,9 @@ class AggregatorStatistics(msgspec.Struct, frozen=True, kw_only=True):
     num_failed_trials: int = 0
     """How many of the last 32 trials have ended without work that counts."""
     is_closed: bool = False
-    """Whether the admin has closed the run to new keys."""
+    """Whether a new key needs an approval."""
+    num_applicants: int = 0
+    """The number of keys that wait for one, up to 4,096."""
     num_queued: int = 0
     """The number of updates that are being downloaded, or wait for the next aggregate."""
     num_aggregates: int = 0

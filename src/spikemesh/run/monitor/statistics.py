@@ -25,7 +25,7 @@ from spikemesh.utils.titles import SealerTitle, get_sealer_title
 from spikemesh.utils.units import UNKNOWN_LOSS_UNIT, LossUnit, format_bytes, format_count, nats_to_bits
 
 if TYPE_CHECKING:  # `crdt` imports numpy, which would double the time of `spikemesh status`.
-    from spikemesh.swarm.crdt.curve import Curve
+    from spikemesh.swarm.crdt.manifest import Curve
 
 STATUS_NAME = "status.json"
 MAX_LOSSES = 64

@@ -7,7 +7,8 @@ from functools import lru_cache
 
 from spikemesh.run.monitor.statistics import SettingsChange
 from spikemesh.swarm.crdt import Roster, Settings
-from spikemesh.utils.units import format_tokens
+from spikemesh.swarm.crdt.guest_list import Door
+from spikemesh.utils.units import format_count, format_tokens
 
 MAX_LISTED_CHANGES = 100
 
@@ -24,8 +25,17 @@ def iter_changes(old: Settings, new: Settings) -> Iterator[str]:
         yield f"members' rounds of {format_tokens(new.round_tokens)} tokens"
     if new.dataset != old.dataset:
         yield "new dataset"
-    if new.is_closed != old.is_closed:
-        yield "closed to new keys" if new.is_closed else "open to new keys"
+    if new.door is not None and new.door != old.door:
+        yield _describe_door(new.door)
+    if new.apply_at != old.apply_at:
+        yield "new place to apply at"
+
+
+def _describe_door(door: Door) -> str:
+    if not door.is_open:
+        return "closed to new keys"
+    text = "open to new keys" if door.max_guests is None else f"open to {format_count(door.max_guests, 'new key')}"
+    return text if door.until_s is None else f"{text} for a limited time"
 
 
 @lru_cache(maxsize=1)  # A node asks twice a second.

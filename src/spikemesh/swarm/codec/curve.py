@@ -1,4 +1,4 @@
-"""Sign and validate the points of the validation curve, which manifests carry (see `crdt.curve`).
+"""Sign and validate the points of the validation curve, which manifests carry (see `crdt.manifest`).
 
 signature = Ed25519 signature of (DOMAIN + run id + the encoded point with an empty signature)
 """
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from spikemesh.swarm.codec.canonical import HASH_BYTES, ID_BYTES, encode, is_strictly_ascending
 from spikemesh.swarm.codec.records import check_range
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
-from spikemesh.swarm.crdt.curve import MAX_POINTS, Curve, CurvePoint
+from spikemesh.swarm.crdt.manifest import MAX_POINTS, Curve, CurvePoint
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 
 if TYPE_CHECKING:

@@ -18,9 +18,17 @@ from blake3 import blake3
 
 from spikemesh.errors import InvalidData, ModerationError
 from spikemesh.swarm.codec.canonical import HASH_BYTES, encode, is_strictly_ascending, parse, parse_canonical
-from spikemesh.swarm.codec.records import MAX_LABEL_CHARS, MAX_TOKENS, ROUND_S_RANGE, check_range
+from spikemesh.swarm.codec.records import (
+    MAX_LABEL_CHARS,
+    MAX_TOKENS,
+    ROUND_S_RANGE,
+    check_range,
+    find_apply_at_problems,
+    find_voucher_problems,
+)
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import Decision, DecisionBody, Genesis, Rank, Roster, Settings
+from spikemesh.swarm.crdt.guest_list import CODE_BYTES, MAX_PCS, Door, GuestChanges
 from spikemesh.swarm.crdt.records import MAX_BUDGET_TOKENS, MAX_COUNTER
 from spikemesh.swarm.crdt.settings import MAX_LEARNING_RATE
 
@@ -119,6 +127,8 @@ def _find_problems(body: DecisionBody) -> Iterator[str]:
     for revocation in body.revocations:
         keys += [revocation.invite, *revocation.kept]
     yield from _check_sizes(keys)
+    if body.guests is not None:
+        yield from _find_guest_problems(body.guests)
     if body.num_tokens < 0:
         yield f"num_tokens must not be negative, got {body.num_tokens}"
     if body.steering is not None:
@@ -146,6 +156,27 @@ def _find_problems(body: DecisionBody) -> Iterator[str]:
         yield "the removed sealers must be strictly ascending"
 
 
+def _find_guest_problems(changes: GuestChanges) -> Iterator[str]:
+    codes = list(changes.withdrawn)
+    for approval in changes.approvals:
+        codes += [approval.code, approval.voucher] if approval.voucher else [approval.code]
+        yield from check_range("length of an approval's name", len(approval.name), 0, MAX_LABEL_CHARS)
+        yield from check_range("number of an opening", approval.opening or 0, 0, MAX_COUNTER)
+    if any(len(code) != CODE_BYTES for code in codes):
+        yield f"each code in a decision must have {CODE_BYTES} bytes"
+    for voucher in changes.vouchers:
+        yield from find_voucher_problems(voucher)
+
+
+def _find_door_problems(door: Door) -> Iterator[str]:
+    if door.max_guests is not None:
+        yield from check_range("the number of guests", door.max_guests, 1, MAX_PCS)
+    if door.until_s is not None:
+        yield from check_range("the end of an opening", door.until_s, 0, MAX_COUNTER)
+        if door.max_guests is None:
+            yield "an opening with an end must also limit its guests"
+
+
 def _find_rank_problems(rank: Rank) -> Iterator[str]:
     for counter in (rank.reset.num_removed_sealers, rank.reset.number, rank.num_updates):
         yield from check_range("a counter of the restored manifest", counter, 0, MAX_COUNTER)
@@ -164,6 +195,9 @@ def find_settings_problems(settings: Settings) -> Iterator[str]:
         yield from check_range("the seconds of a round", settings.round_s, *ROUND_S_RANGE)
     if settings.round_tokens is not None:
         yield from check_range("the tokens of a round", settings.round_tokens, 1, MAX_TOKENS)
+    if settings.door is not None:
+        yield from _find_door_problems(settings.door)
+    yield from find_apply_at_problems(settings.apply_at or "")
 
 
 def _check_sizes(keys: Iterable[bytes]) -> Iterator[str]:

@@ -34,6 +34,7 @@ from spikemesh.swarm.codec.entries import NUM_NAME_SIZES, decode_entries, encode
 from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import WEIGHT_ONE, Genesis, Proof, Record, Update
 from spikemesh.swarm.crdt.branches import MAX_SEQ, MAX_WORKERS, VECTOR_ENTRY
+from spikemesh.swarm.crdt.guest_list import CODE_BYTES, MAX_APPLY_AT_CHARS, MAX_CARRIED_VOUCHERS, MAX_PCS, Voucher
 from spikemesh.swarm.crdt.records import (
     FORMAT,
     MAX_AGGREGATE_ENTRIES,
@@ -328,6 +329,24 @@ def _find_genesis_problems(genesis: Genesis) -> Iterator[str]:
     yield from _find_local_tensor_problems(genesis)
     if genesis.ancestry:
         yield from _find_ancestry_problems(genesis.ancestry)
+    if genesis.admission:
+        if not genesis.is_public:
+            yield "only a public run can have rules of admission"
+        yield from find_apply_at_problems(genesis.admission.apply_at)
+        yield from check_range("number of vouchers", len(genesis.admission.vouchers), 0, MAX_CARRIED_VOUCHERS)
+        for voucher in genesis.admission.vouchers:
+            yield from find_voucher_problems(voucher)
+
+
+def find_apply_at_problems(apply_at: str) -> Iterator[str]:
+    if len(apply_at) > MAX_APPLY_AT_CHARS or not apply_at.isprintable():
+        yield f"the place for codes (--apply-at) must be one line of at most {MAX_APPLY_AT_CHARS} printable characters"
+
+
+def find_voucher_problems(voucher: Voucher) -> Iterator[str]:
+    yield from _check_length("a voucher's code", voucher.code, CODE_BYTES)
+    yield from check_range("the number of PCs", voucher.num_pcs, 1, MAX_PCS)
+    yield from check_range("length of a link's name", len(voucher.name), 0, MAX_LABEL_CHARS)
 
 
 def _find_ancestry_problems(ancestry: Ancestry) -> Iterator[str]:

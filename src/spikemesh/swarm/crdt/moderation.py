@@ -24,6 +24,7 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from spikemesh.errors import ModerationError
+from spikemesh.swarm.crdt.guest_list import Approval, GuestChanges, Voucher, derive_code
 from spikemesh.swarm.crdt.history import History
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Removal, hash_removals
 from spikemesh.swarm.crdt.record_set import RecordSet
@@ -51,11 +52,16 @@ class AddInvite(msgspec.Struct, frozen=True, tag=True):
     key: bytes
 
 
-class InviteGuest(msgspec.Struct, frozen=True, tag=True):
-    """Give the node with this key a slot in a public run. The invite can be revoked by its name."""
+class Approve(msgspec.Struct, frozen=True, tag=True):
+    """Let the nodes with these codes be guests of a public run. Those that are approved or withdrawn are skipped."""
 
-    name: str
-    key: bytes
+    approvals: tuple[Approval, ...]
+
+
+class AddVoucher(msgspec.Struct, frozen=True, tag=True):
+    """Create a personal link to a public run."""
+
+    voucher: Voucher
 
 
 class AddSealer(msgspec.Struct, frozen=True, tag=True):
@@ -84,12 +90,14 @@ class BanGuests(msgspec.Struct, frozen=True, tag=True):
     keys: tuple[bytes, ...]
     retract: bool = False
     """Whether to also remove each round of aggregates that one of them has trained in."""
+    codes: tuple[bytes, ...] = ()
+    """Approvals to withdraw. They stand for guests without credit, whose keys are unknown."""
 
 
 class BanInvite(msgspec.Struct, frozen=True, tag=True):
     """Revoke an invite, and end the membership of all keys that have published under it, except the founder's.
 
-    A guest whose invite is revoked becomes a guest like any other.
+    The name may also be that of an approval, or of a personal link. That withdraws it, with the PCs that have used it.
     """
 
     name: str
@@ -119,7 +127,17 @@ class Steer(msgspec.Struct, frozen=True, tag=True):
 
 
 Action = (
-    AddInvite | InviteGuest | AddSealer | RemoveSealer | BanKey | BanGuests | BanInvite | Retract | Rollback | Steer
+    AddInvite
+    | Approve
+    | AddVoucher
+    | AddSealer
+    | RemoveSealer
+    | BanKey
+    | BanGuests
+    | BanInvite
+    | Retract
+    | Rollback
+    | Steer
 )
 
 
@@ -201,8 +219,10 @@ def _find_effects(records: RecordSet, action: Action) -> _Effects:
     match action:
         case AddInvite():
             effects = _Effects(_add_invite(records, body, action))
-        case InviteGuest():
-            effects = _Effects(_invite_guest(records, body, action))
+        case Approve():
+            effects = _Effects(_approve(records, body, action))
+        case AddVoucher():
+            effects = _Effects(_add_voucher(records, body, action.voucher))
         case AddSealer():
             effects = _Effects(_add_sealer(records, body, action.key))
         case RemoveSealer():
@@ -239,45 +259,69 @@ def _steer(records: RecordSet, body: DecisionBody, changes: Settings) -> Decisio
         raise ModerationError("this run has no budget or other settings, because each worker's own script has them.")
     if changes.round_s is not None and not genesis.is_public:
         raise ModerationError("a private run counts its rounds in steps.", hint="Pass their number (--round-steps).")
-    if changes.is_closed is not None and not genesis.is_audited:
-        raise ModerationError("this run always takes only those whom you invite, so it cannot be closed or opened.")
+    if changes.door is not None or changes.apply_at is not None:
+        _require_guests(roster)
+    if changes.door is not None:  # Afterward, nothing would tell which way these guests have come in.
+        body = _record_implied_approvals(records, body)
     if changes.round_tokens is not None and changes.round_tokens > MAX_ROUND_GROWTH * genesis.round_tokens:
         raise ModerationError(f"a member's round can be at most {MAX_ROUND_GROWTH} times as long as at the start.")
-    if roster.settings.apply(changes) == roster.settings:
+    is_new_opening = changes.door is not None and changes.door.max_guests is not None
+    if roster.settings.apply(changes) == roster.settings and not is_new_opening:
         raise ModerationError("the run already has these settings.")
     number = 1 + max((steering.number for _, steering in roster.steerings), default=0)
     return replace(body, num_tokens=records.num_merged_tokens, steering=Steering(number, changes))
 
 
 def _add_invite(records: RecordSet, body: DecisionBody, action: AddInvite) -> DecisionBody:
-    if _find_invite(records.roster, action.name) is not None or action.key in records.roster.invites:
-        raise ModerationError(f"the invite name {action.name!r} has been used already. Choose another name.")
+    _require_new_name(records.roster, action.name)
+    if action.key in records.roster.invites:
+        raise ModerationError(f"the key of the invite {action.name!r} has been used already. Choose another name.")
     return replace(body, invites=(Invite(action.name, action.key),))
 
 
-def _invite_guest(records: RecordSet, body: DecisionBody, action: InviteGuest) -> DecisionBody:
+def _approve(records: RecordSet, body: DecisionBody, action: Approve) -> DecisionBody:
     roster = records.roster
-    short_key = action.key.hex()[:10]
-    if not roster.genesis.is_public:
-        raise ModerationError("a private run has no guests.", hint="Invite a member instead, without a key.")
-    if _find_invite(roster, action.name) is not None:
-        raise ModerationError(f"the invite name {action.name!r} has been used already. Choose another name.")
-    # Revoking a guest's invite that has the key of a members' invite would revoke that one too.
-    if records.is_member(action.key) or action.key in roster.invites:
-        raise ModerationError(f"{short_key} is the key of a member or of a members' invite, and not of a guest.")
-    if action.key in roster.invited_guests:
-        raise ModerationError(f"{short_key} already has the invite {roster.guest_invites[action.key].name!r}.")
-    if action.key in roster.banned or action.key in roster.revoked:
+    guest_list = roster.guest_list
+    _require_guests(roster)
+    approvals = {}
+    for approval in action.approvals:
+        if approval.name:
+            _require_new_name(roster, approval.name)
+        old = guest_list.approvals.get(approval.code)
+        is_news = old is None or (old.opening is not None and approval.opening is None)
+        if is_news and approval.code not in guest_list.withdrawn:
+            approvals[approval.code] = approval
+    if not approvals:
         raise ModerationError(
-            f"{short_key} has been banned or has lost an invite, which is permanent.",
-            hint="Have its owner give that node a new key with `spikemesh config FOLDER --new-identity`.",
+            "each of these codes is already approved, or has been banned or withdrawn, which is permanent.",
+            hint="A node gets a new code with `spikemesh config FOLDER --new-identity`.",
         )
-    return replace(body, guest_invites=(Invite(action.name, action.key),))
+    return replace(body, guests=GuestChanges(approvals=tuple(approvals.values())))
+
+
+def _record_implied_approvals(records: RecordSet, body: DecisionBody) -> DecisionBody:
+    approvals = tuple(records.list_implied_approvals())
+    return replace(body, guests=replace(body.guests or GuestChanges(), approvals=approvals)) if approvals else body
+
+
+def _add_voucher(records: RecordSet, body: DecisionBody, voucher: Voucher) -> DecisionBody:
+    _require_guests(records.roster)
+    _require_new_name(records.roster, voucher.name)
+    return replace(body, guests=GuestChanges(vouchers=(voucher,)))
+
+
+def _require_guests(roster: Roster) -> None:
+    if not roster.genesis.is_public:
+        raise ModerationError("a private run has no guests.", hint="Invite a member with `spikemesh admin invite`.")
+
+
+def _require_new_name(roster: Roster, name: str) -> None:
+    if _find_invite(roster, name) is not None or roster.guest_list.find_named(name) is not None:
+        raise ModerationError(f"the invite name {name!r} has been used already. Choose another name.")
 
 
 def _find_invite(roster: Roster, name: str) -> Invite | None:
-    invites = (*roster.invites.values(), *roster.guest_invites.values())
-    return next((invite for invite in invites if invite.name == name), None)
+    return next((invite for invite in roster.invites.values() if invite.name == name), None)
 
 
 def _add_sealer(records: RecordSet, body: DecisionBody, key: bytes) -> DecisionBody:
@@ -332,28 +376,32 @@ def _ban_key(records: RecordSet, body: DecisionBody, action: BanKey) -> _Effects
 
 def _ban_guests(records: RecordSet, body: DecisionBody, action: BanGuests) -> _Effects:
     keys = frozenset(action.keys)
-    if not keys:
+    if not keys and not action.codes:
         raise ModerationError(
-            "no guest with credit matches, so nothing was changed.",
-            hint="List the guests with `spikemesh admin members FOLDER --all`. Keys that have proved nothing are in "
-            "no list. Keep those out with `spikemesh admin close FOLDER`.",
+            "no guest matches, so nothing was changed.",
+            hint="List the guests with `spikemesh admin members FOLDER --all`. Keys without credit are in no list. "
+            "If the run is open, keep those out with `spikemesh admin close FOLDER`.",
         )
     for key in filter(records.is_member, keys):
         raise ModerationError(f"{key.hex()[:10]} is a member, and can only be banned by its own key or invite.")
     body = replace(body, banned=tuple(sorted(keys)))
+    if action.codes:
+        body = replace(body, guests=GuestChanges(withdrawn=tuple(sorted(action.codes))))
     return _Effects(body, retracted_workers=keys if action.retract else frozenset())
 
 
 def _ban_invite(records: RecordSet, body: DecisionBody, action: BanInvite) -> _Effects:
     roster = records.roster
+    if (named := roster.guest_list.find_named(action.name)) is not None:
+        approvals = roster.guest_list.approvals.values()
+        codes = {approval.code for approval in approvals if named.code in (approval.code, approval.voucher)}
+        guests = frozenset(key for key in records.guests if action.retract and derive_code(key) in codes)
+        return _Effects(replace(body, guests=GuestChanges(withdrawn=(named.code,))), retracted_workers=guests)
     invite = _find_invite(roster, action.name)
     if invite is None:
         raise ModerationError(
             f"there is no invite named {action.name!r}.", hint="List the invites with `spikemesh admin members FOLDER`."
         )
-    if invite.key in roster.guest_invites:
-        body = replace(body, revocations=(Revocation(invite.key),))
-        return _Effects(body, retracted_workers=frozenset({invite.key} if action.retract else ()))
     # The founder uses the default invite, and revoking that must not cost the admin its own node.
     founder = roster.decisions[body.run_id].body.sealers
     keys = frozenset(records.find_invite_users(invite.key) - roster.sealers.intersection(founder))
@@ -400,6 +448,8 @@ def _draft_reset(records: RecordSet, effects: _Effects, manifest: Manifest, kind
 
     # The manifest names the decision by its id, so the decision must be complete first.
     body = replace(effects.body, num_updates=len(manifest.history), num_tokens=remaining.num_merged_tokens, reset=reset)
+    if roster.guest_list.opening is None:  # A guest must not lose its admission together with its credit.
+        body = _record_implied_approvals(records, body)
     decision = Decision.draft(_add_exemptions(records, body, effects))
     first = replace(manifest.body, reset=decision.reset_ref, rollback_id=reset.rollback_id)
     return Draft(decision, RecordSet(roster.insert([decision]), make_manifest(first, manifest.history)))

@@ -23,8 +23,8 @@ from blake3 import blake3
 
 from spikemesh.swarm.crdt.branches import compute_shares, encode_version_vector, find_conflicts, find_waiting
 from spikemesh.swarm.crdt.credit import MAX_ACTIVE_UPDATES, Credit, add_up_credit, find_active_workers
-from spikemesh.swarm.crdt.curve import Curve
-from spikemesh.swarm.crdt.manifest import LOWEST_RANK, Manifest, Rank
+from spikemesh.swarm.crdt.guest_list import Approval, derive_code
+from spikemesh.swarm.crdt.manifest import LOWEST_RANK, Curve, Manifest, Rank
 from spikemesh.swarm.crdt.records import FULL_SHARE, MAX_COUNTER, AggregateEntry, Genesis, Record, Update
 from spikemesh.swarm.crdt.roster import Decision, Roster
 from spikemesh.swarm.crdt.tallies import Tally, get_order
@@ -283,6 +283,25 @@ class RecordSet:
         return {
             entry.key: entry for update in chain(sealed, self._unsealed_aggregates) for entry in update.aggregate or ()
         }
+
+    def admits_guest(self, key: bytes) -> bool:
+        """Return whether `key` may be a guest: it is approved or has credit, or the door is open to all."""
+        guest_list = self.roster.guest_list
+        if guest_list.door.admits_all:
+            return key not in self.roster.banned
+        code = derive_code(key)
+        is_known = code in guest_list.approvals or self.count_credit(key).num_updates > 0
+        return is_known and code not in guest_list.withdrawn
+
+    def list_implied_approvals(self) -> list[Approval]:
+        """Return an approval for each guest that only its credit admits.
+
+        Such a guest has come through the open door. If that was never open, it is from before version 4.
+        """
+        guest_list = self.roster.guest_list
+        codes = {derive_code(key) for key in self.guests if self.count_credit(key).num_updates}
+        unlisted = codes - guest_list.approvals.keys() - guest_list.withdrawn
+        return [Approval(code, opening=guest_list.opening) for code in sorted(unlisted)]
 
     @cached_property
     def _unsealed_aggregates(self) -> list[Update]:

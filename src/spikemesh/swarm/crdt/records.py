@@ -14,6 +14,7 @@ from typing import Literal
 import msgspec
 from blake3 import blake3
 
+from spikemesh.swarm.crdt.guest_list import AdmissionRules
 from spikemesh.utils.coordinates import BufferSpec, TensorSpec
 from spikemesh.utils.titles import SealerTitle, get_sealer_title
 
@@ -123,6 +124,7 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         fixed_point_exponent: Sets the resolution of updates. If the accumulator holds the integer `n` for a parameter,
             the parameter equals its initial value plus `n * 2**fixed_point_exponent / WEIGHT_ONE`.
         ancestry: Only a run that continues another has this field. It serves only to give credit.
+        admission: Whom a public run admits at first. Without this field, each guest needs an approval.
     """
 
     format: int = FORMAT
@@ -151,16 +153,12 @@ class Genesis(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     init_bytes: int
     fixed_point_exponent: int = -26
     ancestry: Ancestry | msgspec.UnsetType = msgspec.UNSET
+    admission: AdmissionRules | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def sealer_title(self) -> SealerTitle:
         """What this run's users call its sealers."""
         return get_sealer_title(is_public=self.is_public)
-
-    @property
-    def is_audited(self) -> bool:
-        """Whether this run assigns each key its text, and its aggregators check that their guests have read it."""
-        return self.max_audited_tokens is not msgspec.UNSET
 
     @property
     def num_coordinates(self) -> int:

@@ -20,6 +20,15 @@ from typing import Literal, NamedTuple
 import msgspec
 from blake3 import blake3
 
+from spikemesh.swarm.crdt.guest_list import (
+    AdmissionRules,
+    Approval,
+    Door,
+    GuestChanges,
+    GuestList,
+    Opening,
+    derive_code,
+)
 from spikemesh.swarm.crdt.history import History
 from spikemesh.swarm.crdt.manifest import Manifest, ManifestBody, Rank, ResetRef, hash_removals
 from spikemesh.swarm.crdt.records import Genesis, Proof, Record, Update
@@ -34,10 +43,7 @@ returns to an older model that the admin's node has saved."""
 
 
 class Invite(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The name and public key of an invite. Until it is revoked, it admits everyone who has its private key.
-
-    The key of a guest's invite is that of the guest's node, so it admits no other.
-    """
+    """The name and public key of an invite. Until it is revoked, it admits everyone who has its private key."""
 
     name: str
     key: bytes
@@ -91,7 +97,7 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         num_updates: The length of the admin's history or, with a `reset`, of the history that the reset prescribes.
         num_tokens: The tokens in the model after a `reset` or at a `steering`. They only place marks on the curve.
         invites: The invites for members that it creates.
-        guest_invites: The invites that give a guest a slot. They make nobody a member.
+        guest_invites: Approvals by name and whole key. Only a decision from before version 4 has them.
         revocations: The invites that it revokes.
         banned: The keys that it bans.
         sealers: The keys that it names as sealers.
@@ -100,8 +106,10 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         reset: The new history reset, if the decision removes updates or a sealer.
         restored: If that reset is a restore, the rank of the manifest in its restore point.
         steering: The run's new settings, if the decision changes any.
+        guests: The approvals and personal links that it gives or withdraws. They make nobody a member.
     """
 
+    # With 16 fields, msgspec would write a longer header, and stored decisions would no longer be canonical.
     run_id: bytes
     seq: int
     num_updates: int
@@ -115,6 +123,7 @@ class DecisionBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     reset: HistoryReset | None = None
     restored: Rank | None = None
     steering: Steering | None = None
+    guests: GuestChanges | None = None
 
     def excludes(self, update: Update) -> bool:
         """Return whether this decision bans an update's signer, revokes its invite, or removes it as an aggregator."""
@@ -297,19 +306,23 @@ class Roster:
     # --- Guests
 
     @cached_property
-    def guest_invites(self) -> Mapping[bytes, Invite]:
-        """The active and the revoked invites for guests, by the guest's key, oldest first."""
-        return {invite.key: invite for body in self.iter_bodies() for invite in body.guest_invites}
-
-    @cached_property
-    def invited_guests(self) -> frozenset[bytes]:
-        """The keys that have an active invite as a guest."""
-        return frozenset(self.guest_invites.keys() - self.revoked.keys() - self.banned)
-
-    @property
-    def needs_invite(self) -> bool:
-        """Whether a new key needs an invite to be a guest. Without audits, nothing else shows that a key trains."""
-        return not self.genesis.is_audited or bool(self.settings.is_closed)
+    def guest_list(self) -> GuestList:
+        """Who may be a guest."""
+        rules = self.genesis.admission or AdmissionRules()
+        approvals: list[Approval] = []
+        vouchers = list(rules.vouchers)
+        withdrawn = [derive_code(key) for key in (*self.banned, *self.revoked)]
+        for body in self.iter_bodies():
+            approvals += (Approval(derive_code(invite.key), invite.name) for invite in body.guest_invites)
+            if body.guests is not None:
+                approvals += body.guests.approvals
+                vouchers += body.guests.vouchers
+                withdrawn += body.guests.withdrawn
+        openings = [Opening(0, Door(is_open=rules.is_open))]
+        for _, steering in self.steerings:
+            if steering.changes.door is not None:
+                openings.append(Opening(steering.number, steering.changes.door))
+        return GuestList(approvals, vouchers, withdrawn, openings)
 
     # --- Sealers and resets
 

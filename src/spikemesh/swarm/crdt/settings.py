@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import asdict, replace
 
+from spikemesh.swarm.crdt.guest_list import AdmissionRules, Door
 from spikemesh.swarm.crdt.records import Genesis
 
 MAX_LEARNING_RATE = 10.0
@@ -26,7 +27,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, fo
         round_s: The length of a guest's round.
         round_tokens: The number of tokens in a member's round.
         dataset: Describes the data that replaces the run's first, in a format that belongs to its architecture.
-        is_closed: Whether a public run refuses the keys that have neither an invite nor any credit yet.
+        is_closed: Unused. A signed decision from before version 4 can have it.
+        door: Whether a public run admits keys that the admin has not approved.
+        apply_at: Where its volunteers should post their codes.
     """
 
     budget_tokens: int | None = None
@@ -35,17 +38,21 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, fo
     round_tokens: int | None = None
     dataset: bytes | None = None
     is_closed: bool | None = None
+    door: Door | None = None
+    apply_at: str | None = None
 
     @classmethod
     def initial(cls, genesis: Genesis) -> Settings:
         """Return the settings that a run starts with."""
         learning_rate = genesis.train.get("learning_rate")
+        rules = genesis.admission or AdmissionRules()
         return cls(
             budget_tokens=genesis.budget_tokens,
             learning_rate=learning_rate if isinstance(learning_rate, int | float) else None,
             round_s=genesis.round_s,
             round_tokens=genesis.round_tokens,
-            is_closed=False,
+            door=Door(is_open=rules.is_open),
+            apply_at=rules.apply_at,
         )
 
     def apply(self, changes: Settings) -> Settings:

@@ -13,14 +13,16 @@ from typing import NamedTuple
 
 from spikemesh.errors import BlobMissing, InvalidData, ModerationError, StoreCorrupt
 from spikemesh.swarm.codec import sign_decision
+from spikemesh.swarm.codec.canonical import encode
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes
 from spikemesh.swarm.crdt import RecordSet, Replica
 from spikemesh.swarm.crdt.moderation import (
     Action,
     AddInvite,
+    AddVoucher,
+    Approve,
     BanGuests,
     Draft,
-    InviteGuest,
     Steer,
     decide,
     decide_restore,
@@ -102,8 +104,8 @@ def make_draft(
 def _keep_space_for_bans(records: RecordSet, action: Action) -> None:
     """Refuse an invite, a dataset or a ban of many keys if the decisions would then fill over half of their space."""
     free_bytes = MAX_ROSTER_BYTES // 2 - count_roster_bytes(records.roster)
-    if isinstance(action, AddInvite | InviteGuest) and free_bytes < 0:
-        raise ModerationError("this run has so many invites that the remaining space is kept for bans.")
+    if isinstance(action, AddInvite | AddVoucher | Approve) and len(encode(action)) > free_bytes:
+        raise ModerationError("this run has so many invites and approvals that the remaining space is kept for bans.")
     if isinstance(action, BanGuests) and len(action.keys) * BANNED_KEY_BYTES > free_bytes:
         raise ModerationError(
             f"this would ban {len(action.keys):,} keys, but the run's decisions have room for only "

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from spikemesh.errors import SpikemeshError
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec.curve import is_valid_loss, sign_point
-from spikemesh.swarm.crdt.curve import CurvePoint, get_scored_tokens
+from spikemesh.swarm.crdt.manifest import CurvePoint, get_scored_tokens
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.swarm.roles.sealer import Sealer, compute_turn_s
 from spikemesh.swarm.sync.backend import NodeContext

@@ -21,7 +21,7 @@ from spikemesh.errors import BlobMissing, ModerationError, StoreCorrupt
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec import sign_manifest
 from spikemesh.swarm.crdt import BlobRef, Buffers, Manifest, RecordSet, ResetRef
-from spikemesh.swarm.crdt.curve import Curve, CurvePoint, extend_curve, get_scored_tokens
+from spikemesh.swarm.crdt.manifest import Curve, CurvePoint, extend_curve, get_scored_tokens
 from spikemesh.swarm.crdt.sealing import make_manifest, seal
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.ledger.ledger import Ledger, compute_min_budget_bytes

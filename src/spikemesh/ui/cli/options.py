@@ -76,6 +76,9 @@ MODEL_HELP = (
 )
 MODEL_ARGUMENT: Any = typer.Argument(metavar="MODEL", help=MODEL_HELP)
 JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")
+APPLY_AT_OPTION = typer.Option(
+    metavar="URL", help="Where the volunteers of a public run should post their codes, such as a forum's thread."
+)
 YES_OPTION = typer.Option("--yes", "-y", help="Do not ask for confirmation.")
 OUTDATED_OPTION = typer.Option(
     "--force", help="Continue although this node lacks the result of a command that you gave on another machine."

@@ -1,4 +1,4 @@
-"""The requests with which the page pauses a node, changes its limits and asks its model for text.
+"""The requests with which the page pauses a node, changes its limits, approves guests and asks its model for text.
 
 The first two only write `pause.json` and `config.toml`, as the commands `pause` and `config` do. They therefore work
 from any process, and also while the node is stopped. An error is answered with a sentence for the user.
@@ -15,19 +15,22 @@ from typing import Annotated, Any
 
 import msgspec
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response, StreamingResponse
+from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 
 from spikemesh.errors import SpikemeshError
 from spikemesh.models.answering import answer_prompts
+from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.config.limits import LIMITS
 from spikemesh.run.config.node_config import check_option
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.handle import Run
 from spikemesh.run.pause import Pause
 from spikemesh.ui.dashboard.access import refuse_control
 from spikemesh.ui.display.formatting import sanitize_text
 
 MAX_BODY_BYTES = 16_000
+MAX_THREAD_BYTES = 8_000_000
 MAX_PROMPT_CHARS = 500
 ANSWER_BYTES = 400
 
@@ -38,6 +41,14 @@ class PauseRequest(msgspec.Struct, frozen=True):
 
 class PromptRequest(msgspec.Struct, frozen=True):
     prompt: Annotated[str, msgspec.Meta(max_length=MAX_PROMPT_CHARS)]
+
+
+class ApplicationsRequest(msgspec.Struct, frozen=True):
+    text: str | None
+
+
+class ApprovalRequest(msgspec.Struct, frozen=True):
+    codes: list[str]
 
 
 def list_control_routes(folder: Path) -> list[Route]:
@@ -62,6 +73,16 @@ def list_control_routes(folder: Path) -> list[Route]:
         run.write_config(run.read_config().with_options(limits))
         return Response(status_code=204)
 
+    def list_applications(body: bytes) -> Response:
+        request = msgspec.json.decode(body, type=ApplicationsRequest)
+        applications = Run(run, LANGUAGE_MODEL).applications(request.text)
+        return Response(msgspec.json.encode(applications), media_type="application/json")
+
+    def approve(body: bytes) -> Response:
+        request = msgspec.json.decode(body, type=ApprovalRequest)
+        outcome = Run(run, LANGUAGE_MODEL).approve(request.codes)
+        return JSONResponse({"num_approved": len(outcome.approved_codes)})
+
     def answer(body: bytes) -> Response:
         request = msgspec.json.decode(body, type=PromptRequest)
         return StreamingResponse(stream_answer(request.prompt), media_type="application/x-ndjson")
@@ -79,23 +100,29 @@ def list_control_routes(folder: Path) -> list[Route]:
 
     controls = {"/pause": set_pause, "/limits": set_limits, "/prompt": answer}
     routes = [Route(path, _guard(run, control), methods=["POST"]) for path, control in controls.items()]
+    for path, control in {"/applications": list_applications, "/approve": approve}.items():
+        routes.append(Route(path, _guard(run, control, is_command=True), methods=["POST"]))
     return [*routes, Route("/unlock", check_secret, methods=["POST"])]
 
 
-def _guard(run: RunFolder, control: Callable[[bytes], Response]) -> Callable[[Request], Awaitable[Response]]:
+def _guard(
+    run: RunFolder, control: Callable[[bytes], Response], *, is_command: bool = False
+) -> Callable[[Request], Awaitable[Response]]:
+    """Check who asks, and answer errors. An admin's command may get a long text, and waits for the node."""
+
     async def respond(request: Request) -> Response:
         if refusal := refuse_control(request):
             return refusal
         body = b""
         async for part in request.stream():
             body += part
-            if len(body) > MAX_BODY_BYTES:
+            if len(body) > (MAX_THREAD_BYTES if is_command else MAX_BODY_BYTES):
                 return PlainTextResponse("The request is too large.", 413)
         try:
             # A new node refuses a folder that has other files, and deletes its folder if it cannot join.
             if not run.has_genesis and run.read_origin() is None:
                 return PlainTextResponse("spikemesh is still starting. Try again in a moment.", 409)
-            return control(body)
+            return await asyncio.to_thread(control, body) if is_command else control(body)
         except (ValueError, msgspec.DecodeError, RecursionError) as error:
             return PlainTextResponse(_to_sentence(error), 400)
         except SpikemeshError as error:

@@ -15,7 +15,7 @@ from spikemesh.ui.dashboard.state import State
 SCRIPTS = ("vendor/uPlot.iife.min.js", "format.js", "charts.js")
 STYLES = ("vendor/uPlot.min.css", "dashboard.css")
 PAGES = {
-    "dashboard": ("index.html", (*SCRIPTS, "volunteer.js", "dashboard.js"), STYLES),
+    "dashboard": ("index.html", (*SCRIPTS, "volunteer.js", "door.js", "dashboard.js"), STYLES),
     "public": ("public.html", (*SCRIPTS, "public.js"), (*STYLES, "public.css")),
 }
 """The template, the scripts and the styles of each page."""

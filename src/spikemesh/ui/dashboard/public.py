@@ -30,6 +30,7 @@ from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.metrics_log import Sample, read_metrics_log
 from spikemesh.run.monitor.statistics import describe_curve
 from spikemesh.run.monitor.steering import list_changes
+from spikemesh.run.vouchers import SECRET_PATTERN
 from spikemesh.ui.dashboard.page import render_page
 from spikemesh.ui.dashboard.public_ranking import describe_ranking
 from spikemesh.ui.dashboard.public_samples import describe_samples
@@ -85,7 +86,9 @@ def render_public_page(folder: RunFolder, site: SiteConfig, ticket: str, *, is_r
             "cpu_memory": {"min_bytes": cpu_usage.memory_bytes, "max_bytes": cpu_usage.max_memory_bytes},
             "consent_ratio": CONSENT_RATIO,
             "is_running": is_running,
-            "needs_invite": roster.needs_invite,
+            "needs_approval": not roster.guest_list.has_room(now_s),
+            "open_until_s": roster.guest_list.door.until_s,
+            "apply_at": roster.settings.apply_at,
             "num_tokens": records.num_tokens,
             "num_banned_tokens": records.num_banned_tokens,
             "budget_tokens": records.budget_tokens,
@@ -97,6 +100,7 @@ def render_public_page(folder: RunFolder, site: SiteConfig, ticket: str, *, is_r
             "url_placeholder": URL_PLACEHOLDER,
             "systems": _describe_systems(site.systems),
             "ticket": ticket,
+            "secret_pattern": SECRET_PATTERN,
             "join_options": list_guest_options(dataset, folder.read_config()),
         },
         "validation_curve": CurveSection.build(describe_curve(records.curve), list_changes(roster)),

@@ -22,7 +22,7 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
@@ -78,8 +78,10 @@ class LoggedEvent(msgspec.Struct, frozen=True):
     level: Level
     message: str
     hint: str = ""
-    key: str = ""
+    key: Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{2})*$")] = ""
     """The public key that the event is about, if any."""
+    request: str = ""
+    """What the organizer wants a waiting volunteer to do with their code."""
 
 
 class SealerRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -140,6 +142,8 @@ class VolunteerSection(msgspec.Struct, frozen=True, kw_only=True):
     is_paused: bool
     is_worker: bool
     """Whether the node's options let it train."""
+    can_approve: bool
+    """Whether the node is an aggregator on a machine with the admin key."""
     limits: dict[str, object] | None
     """The saved values of `LIMITS`. None if `config.toml` is invalid."""
 
@@ -208,7 +212,11 @@ class StateReader:
         reported_s = 0.0 if stats is None else stats.time_s
         newer_events = (event for event in events if event.time.timestamp() > reported_s)
         start_event = next((event for event in newer_events if event.event in STEPS_OF_STARTING), None)
-        starting = None if start_event is None else describe_start(Code(start_event.event), start_event.key)
+        starting = (
+            None
+            if start_event is None
+            else describe_start(Code(start_event.event), start_event.key, start_event.request)
+        )
         pause = read_pause(self.folder, time.time())
         config = self._read_cached(CONFIG, _read_config)
         is_worker = config is None or config.train
@@ -225,6 +233,7 @@ class StateReader:
             credit=measure_credit(saved_members.members, "" if stats is None else stats.id),
             is_paused=pause is not None,
             is_worker=is_worker,
+            can_approve=stats is not None and stats.role == "aggregator" and stats.sealing.is_admin,
             limits=None if config is None else select_limits(config),
         )
 

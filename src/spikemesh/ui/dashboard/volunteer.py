@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from spikemesh.notices import Code, Notice
+from spikemesh.run.admin.applicants import format_key_code
 from spikemesh.run.admin.credits import rank_workers
 from spikemesh.run.admin.history import Member
 from spikemesh.run.config.parsing import format_timestamp
@@ -57,9 +58,10 @@ ASK_ORGANIZER = "The details below say more. If you think that this is a mistake
 
 STARTING = Activity("Your PC is getting ready to train.")
 NO_SLOT = Activity("Your PC is waiting for its turn, because the organizer can take no more PCs right now.", BY_ITSELF)
-NO_INVITATION = Activity(
-    "Your PC is waiting for an invitation, because only invited people can take part.",
-    "Send the organizer this key, and leave spikemesh running: `{key}`",
+SEND_CODE = "Send the organizer this code"
+NO_APPROVAL = Activity(
+    "Your PC is waiting for the organizer's approval.",
+    "{request} and leave spikemesh running. It starts by itself once it is approved. Your code: `{code}`",
 )
 NO_ORGANIZER = Activity(
     "Your PC is waiting, because it cannot reach the organizer's computer.",
@@ -75,7 +77,7 @@ STEPS_OF_STARTING = {
     Code.WAITING_FOR_RUN: NO_ORGANIZER,
     Code.OTHER_VERSION: OTHER_VERSION,
     Code.WAITING_FOR_SLOT: NO_SLOT,
-    Code.WAITING_FOR_INVITE: NO_INVITATION,
+    Code.WAITING_FOR_INVITE: NO_APPROVAL,
     Code.DOWNLOADING_INITIAL_WEIGHTS: Activity("Your PC is downloading the model, so that it can train it."),
     Code.NODE_STARTED: STARTING,
 }
@@ -85,7 +87,7 @@ OBSTACLES = {
     "unreachable": NO_ORGANIZER,
     "other version": OTHER_VERSION,
     "full": NO_SLOT,
-    "uninvited": NO_INVITATION,
+    "unapproved": NO_APPROVAL,
     "behind": Activity("Your PC is downloading the others' latest work, before it trains on.", BY_ITSELF),
     "undelivered": Activity("Your PC is sending its latest work to the organizer, before it trains on.", BY_ITSELF),
     "unused": Activity(
@@ -225,14 +227,14 @@ def describe_tokens(stats: NodeStatistics) -> Tokens | None:
     )
 
 
-def describe_start(code: Code, key: str) -> Activity:
+def describe_start(code: Code, key: str, request: str = "") -> Activity:
     """Say what a node with this public key does after an event in `STEPS_OF_STARTING`."""
-    return STEPS_OF_STARTING[code].fill_in({"key": key})
+    return STEPS_OF_STARTING[code].fill_in({"code": format_key_code(key), "request": request or SEND_CODE})
 
 
 def _describe_pause(reason: Notice, key: str = "") -> Activity:
     if reason.code is Code.PAUSED_FOR_AGGREGATOR:
-        return OBSTACLES[reason.fields["obstacle"]].fill_in({"key": key})
+        return OBSTACLES[reason.fields["obstacle"]].fill_in({"code": format_key_code(key), "request": SEND_CODE})
     activity = PAUSES.get(reason.code, Activity("Your PC is not training at the moment.", "The details below say why."))
     return activity.fill_in(reason.fields)
 

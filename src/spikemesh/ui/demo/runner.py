@@ -19,6 +19,7 @@ from spikemesh.lm.presets import DEFAULT_PRESET, load_preset
 from spikemesh.models.generation import load_generator
 from spikemesh.models.loading import SavedModel
 from spikemesh.run.config.site_config import About, SiteConfig
+from spikemesh.run.create import OPEN_DOOR
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.dashboard import serve_dashboard
 from spikemesh.ui.demo.swarm import ORGANIZER, Outcome, train_swarm
@@ -68,7 +69,16 @@ def run_demo(folder: Path) -> None:
     with show_progress() as progress:
         progress.begin("creating a public run", 0)
         preset = load_preset(DEFAULT_PRESET, {"outer.round_s": ROUND_S})
-        create_run(organizer, data=None, name="demo", preset=preset, seed=0, public=True, progress=progress)
+        create_run(
+            organizer,
+            data=None,
+            name="demo",
+            preset=preset,
+            seed=0,
+            public=True,
+            admission=OPEN_DOOR,
+            progress=progress,
+        )
         site = create_site(organizer, Draft(SiteConfig(about=ABOUT), release=None, packages=NO_PACKAGES))
 
     console = Console(highlight=False)

@@ -11,8 +11,8 @@ from spikemesh.swarm.codec import curve, decisions, records
 from spikemesh.swarm.codec.chunks import MAX_CHUNK_BYTES
 from spikemesh.swarm.codec.manifests import DOMAIN, MAX_MANIFEST_BYTES
 from spikemesh.swarm.codec.pages import MAX_PAGE_BYTES
-from spikemesh.swarm.crdt.curve import MAX_POINTS, CurvePoint
 from spikemesh.swarm.crdt.history import pack_records
+from spikemesh.swarm.crdt.manifest import MAX_POINTS, CurvePoint
 from tests.swarm.codec.examples import ADMIN, ADMIN_KEY, AUTHOR, BODY, KEY, MANIFEST, PAGE, RUN_ID, UPDATE
 
 LOW = bytes(32)

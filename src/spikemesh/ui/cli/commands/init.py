@@ -19,6 +19,7 @@ from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import (
     ACCEPT_DATA_OPTION,
+    APPLY_AT_OPTION,
     BUCKET_HELP,
     COLUMN_HELP,
     DATA_FORMATS_HELP,
@@ -129,11 +130,14 @@ def init(
         bool | None,
         typer.Option(
             "--public/--private",
-            help="Let anybody contribute as a guest. Your node screens their updates, and publishes their sum. "
-            "Unless the dataset is shared and cheap to read at random, you must invite each guest. "
+            help="Let volunteers contribute as guests, once you have approved them. Your node screens their updates. "
             "A private run needs an invite. Default: private, or the same as the run of --from.",
         ),
     ] = None,
+    is_open: Annotated[
+        bool, typer.Option("--open", help="Admit everybody to a public run. One stranger can then spoil it.")
+    ] = False,
+    apply_at: Annotated[str | None, APPLY_AT_OPTION] = None,
     guests: Annotated[
         int | None,
         typer.Option(
@@ -220,6 +224,8 @@ def init(
         buckets=parse_bucket_urls(bucket),
         relay=parse_relays(relay),
         public=public,
+        is_open=is_open,
+        apply_at=apply_at,
         guests=guests,
         link=link,
         monthly_gb=monthly_gb,
@@ -345,6 +351,7 @@ def _print_rounds(run: RunFolder) -> None:
 
 def _print_public_steps(run: RunFolder, site_path: Path) -> None:
     from spikemesh.lm.dataset import STANDARD_LIBRARY, list_guest_options, read_run_dataset
+    from spikemesh.swarm.crdt.guest_list import AdmissionRules
 
     saved = run.read_config()
     genesis = run.read_genesis()
@@ -356,8 +363,14 @@ def _print_public_steps(run: RunFolder, site_path: Path) -> None:
         print(f"the run shares no dataset, so EACH VOLUNTEER MUST BRING TEXT. To share one: {command}")
     elif options := list_guest_options(dataset, saved):
         print_line(f"to read the dataset, volunteers must join with {' '.join(options)}")
-    if not genesis.is_audited:
-        print("nothing can check that guests really train, so THE RUN TAKES ONLY GUESTS THAT YOU INVITE")
+    rules = genesis.admission or AdmissionRules()
+    folder = quote_path(run.path)
+    if rules.vouchers:
+        print(f"the approvals of {format_count(len(rules.vouchers), 'PC')} carry over from the earlier run")
+    if rules.is_open:
+        print(f"THE RUN ADMITS EVERYBODY, so one stranger can spoil it. To end that: spikemesh admin close {folder}")
+    elif not rules.apply_at:
+        print(f"to tell volunteers where to post their codes: spikemesh admin steer {folder} --apply-at URL")
     if saved.eval_data:
         print_line(f"your node will screen guests' updates on {saved.eval_data}")
     data_option = "" if saved.eval_data or saved.data or dataset.name else " --eval-data PATH"
@@ -367,9 +380,8 @@ def _print_public_steps(run: RunFolder, site_path: Path) -> None:
     print_line(f"  2. Upload this folder to any static host with HTTPS: {site_path}")
     command = " ".join(["spikemesh join LINK", *list_guest_options(dataset, saved)])
     print_line(f"  3. Post its link. To train on this computer too: {command}")
-    if not genesis.is_audited:
-        folder = quote_path(run.path)
-        print_line(f"  4. Invite the key that each guest prints: spikemesh admin invite {folder} NAME --guest KEY")
+    if not rules.is_open:
+        print_line(f"  4. Each volunteer gets a code. Paste the posted codes into: spikemesh admin approve {folder}")
 
 
 def _print_private_steps(run: RunFolder, request: RunRequest) -> None:

@@ -22,6 +22,8 @@ from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_n
 from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, TokenSum
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics, read_statistics
 from spikemesh.run.pause import read_pause
+from spikemesh.swarm.codec.codes import format_code
+from spikemesh.swarm.crdt.guest_list import derive_code
 from spikemesh.ui.cli.options import JSON_OPTION, NODE_ARGUMENT
 from spikemesh.ui.cli.render.restore_points import build_restore_rows, list_restore_points
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
@@ -79,11 +81,11 @@ def status(
 
         run = RunFolder.open_existing(folder)  # Raises a better error than those below if this is not a run's folder.
         if is_running:
-            hint = "It may be waiting for a slot or an invite, which its terminal shows."
+            hint = "It may be waiting for a slot or for approval, which its terminal shows."
             if rest := find_rest(run):
                 hint = f"Its download is paused: {rest}"
             if identity := load_identity(run):
-                hint += f" Its key is {identity.id.hex()}."
+                hint += f" Its code is {format_code(derive_code(identity.id))}."
             raise TicketError(f"the node in {folder} has no status yet, because it does not have the model.", hint=hint)
         raise TicketError(f"{folder} has no status yet. Start its node with `spikemesh join {quote_path(folder)}`.")
     now_s = time.time()
@@ -129,6 +131,8 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     """Yield the `(label, text)` rows of the output. `age_s` is the time since `stats` was saved."""
     yield "run", f"{stats.run_name}\n{stats.run_id}"
     yield "node", stats.id
+    if stats.role == "guest":
+        yield "code", format_code(derive_code(bytes.fromhex(stats.id)))
     yield "role", ROLES[stats.role].format(invite=stats.invite)
     yield "digest", stats.digest
     if stats.budget_tokens is not None:

@@ -42,6 +42,11 @@ def confirm_preview(preview: Outcome, *, yes: bool) -> bool:
     print("\n".join(_describe_preview(preview)), flush=True)
     if yes:
         return True
+    return ask_to_continue()
+
+
+def ask_to_continue() -> bool:
+    """Ask on the terminal whether to do what a preview has described."""
     if not is_terminal(0):
         raise ModerationError("nothing was changed, because there is no terminal to confirm on. Pass --yes.")
     try:
@@ -98,7 +103,7 @@ def describe_delivery(outcome: Outcome, folder: Path) -> str:
 def _is_harmless(outcome: Outcome) -> bool:
     has_tokens_left = outcome.budget_tokens is not None and outcome.num_tokens < outcome.budget_tokens
     return (
-        bool(outcome.added_sealers or outcome.invited_guests or (outcome.changes and has_tokens_left))
+        bool(outcome.added_sealers or outcome.approved_codes or (outcome.changes and has_tokens_left))
         and not outcome.risks
     )
 
@@ -123,8 +128,10 @@ def _describe_removal(preview: Outcome) -> Iterator[str]:
     guest_keys = {guest.key for guest in preview.banned_guests}
     if other_keys := [key for key in preview.excluded_keys if key not in guest_keys]:
         yield f"this excludes {_format_keys(other_keys)}"
-    if preview.uninvited_guests:
-        yield f"this revokes the invite of the guest {_format_keys(preview.uninvited_guests)}, for good"
+    if preview.withdrawn_links:
+        yield f"this withdraws the link {format_names(preview.withdrawn_links)}, for good"
+    if preview.withdrawn_codes:
+        yield f"this withdraws the approval of {_format_codes(preview.withdrawn_codes)}, for good"
     if preview.unpublished_keys:
         yield f"this also excludes peers that have not published yet: {_format_keys(preview.unpublished_keys)}"
     if preview.revoked_invites:
@@ -231,10 +238,12 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
         yield f"banned {len(outcome.banned_guests):,} guests"
     elif outcome.excluded_keys or outcome.unpublished_keys:
         yield f"excluded {_format_keys(outcome.excluded_keys + outcome.unpublished_keys)}"
-    if outcome.invited_guests:
-        yield f"invited the guest {', '.join(outcome.invited_guests)}, whose node starts by itself"
-    if outcome.uninvited_guests:
-        yield f"revoked the invite of the guest {_format_keys(outcome.uninvited_guests)}"
+    if outcome.approved_codes:
+        yield f"approved {_format_codes(outcome.approved_codes)}. A waiting PC starts by itself"
+    if outcome.withdrawn_links:
+        yield f"withdrew the link {format_names(outcome.withdrawn_links)}"
+    if outcome.withdrawn_codes:
+        yield f"withdrew the approval of {_format_codes(outcome.withdrawn_codes)}"
     if outcome.revoked_invites:
         yield f"revoked the invite {format_names(outcome.revoked_invites)}, so its ticket admits nobody else"
     if outcome.kept_keys:
@@ -263,6 +272,10 @@ def _describe_result(outcome: Outcome, folder: Path) -> Iterator[str]:
     if outcome.pin is not None:
         yield f"the model from before is pinned as {outcome.pin}, so that you can roll back to it"
         yield f"once you no longer need it, run: spikemesh config {quote_path(folder)} --release-pins"
+
+
+def _format_codes(codes: Sequence[str]) -> str:
+    return codes[0] if len(codes) == 1 else format_count(len(codes), "PC")
 
 
 def _format_keys(keys: Sequence[str]) -> str:

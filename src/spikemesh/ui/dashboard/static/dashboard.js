@@ -358,6 +358,7 @@ byId("all-members").onclick = () => {
 matchMedia("(prefers-color-scheme: dark)").onchange = () => state.node && update(state);
 
 listenToControls();
+listenToDoor();
 
 const frozen = JSON.parse(byId("state").textContent);
 if (frozen) {

@@ -8,6 +8,9 @@ const DAY_S = 86400;
 const state = JSON.parse(byId("state").textContent);
 const { about, public: run, ranking, commands, validation_curve: curve, samples, frozen_s: frozenS } = state;
 const isFinished = run.num_tokens >= run.budget_tokens;
+const needsApproval = run.needs_approval || (run.open_until_s ?? Infinity) < Date.now() / 1000;
+// Anybody can write a link to this page, so only a well-formed secret becomes part of a command.
+const linkSecret = new RegExp(`^#${commands.secret_pattern}$`).test(location.hash) ? location.hash : "";
 const longCount = new Intl.NumberFormat("en", { notation: "compact", compactDisplay: "long" });
 const dateOnly = new Intl.DateTimeFormat("en", { dateStyle: "medium" });
 const formatDate = (seconds) => dateOnly.format(1000 * seconds);
@@ -37,7 +40,10 @@ function showGoal() {
   setText("size", `${longCount.format(run.num_parameters)} ${unit}`);
   const link = element("a", { href: `https://huggingface.co/datasets/${run.hub_repo}` }, run.hub_repo);
   byId("dataset").append(run.hub_repo ? link : run.dataset || "text that each volunteer brings");
-  byId("invite-note").hidden = !run.needs_invite;
+  byId("approval-note").hidden = !needsApproval || Boolean(linkSecret);
+  byId("link-note").hidden = !linkSecret;
+  const place = makeLink(run.apply_at) || element("bdi", {}, run.apply_at);
+  byId("apply-at").append(...(run.apply_at ? ["Post it at ", place, "."] : ["Send it to the organizer."]));
   if (about.model_url) byId("model-link").append("Get the model: ", makeLink(about.model_url));
 }
 
@@ -61,10 +67,10 @@ function describeStatus(ageS) {
     return ["idle", `This page was written ${formatDuration(ageS)} ago.`, advice];
   }
   const waiting = "Whenever the run is offline or full, your computer waits, and then starts by itself.";
-  if (run.needs_invite) return ["idle", "This run takes only invited volunteers.", waiting];
-  if (!run.num_tokens) return ["ok", "This run is new, and anyone can join.", waiting];
+  const who = needsApproval ? "anyone can apply to join" : "anyone can join";
+  if (!run.num_tokens) return ["ok", `This run is new, and ${who}.`, waiting];
   if (!run.is_running) return ["idle", "The organizer's computer was offline at the last update.", waiting];
-  return ["ok", "This run is open, and anyone can join.", waiting];
+  return ["ok", `This run is under way, and ${who}.`, waiting];
 }
 
 /** Return the expected end, and what it is based on. */
@@ -156,7 +162,7 @@ function showCommands() {
   const siteUrl = findSiteUrl();
   showInstallCommand(siteUrl);
   const options = commands.join_options;
-  setText("join", ["spikemesh", "join", siteUrl || commands.ticket, ...options].join(" "));
+  setText("join", ["spikemesh", "join", (siteUrl || commands.ticket) + linkSecret, ...options].join(" "));
   const notes = Object.entries({
     "--data": "Replace YOUR_TEXT with a file or folder. The model can repeat that text, so use nothing private.",
     "--allow-private-addresses": "--allow-private-addresses lets the run read servers in your own network.",

@@ -297,6 +297,7 @@ function showVolunteer(state, { isFirst }) {
   showStanding(state);
   showTokens(tokens);
   showControls(state);
+  showDoor(state);
 
   const { color, warnings } = state.node;
   const levels = [color, ...warnings.map((notice) => notice.level)];

@@ -28,6 +28,7 @@ from spikemesh.run.handle import Run
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.pause import YEAR_3000_S
 from spikemesh.ui.cli.arguments import Subcommand, usage_errors
+from spikemesh.ui.cli.commands.admin import door
 from spikemesh.ui.cli.commands.admin.steer import steer
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, JSON_OPTION, OUTDATED_OPTION, YES_OPTION
 from spikemesh.ui.cli.render.moderation import (
@@ -74,8 +75,7 @@ def invite(
         str | None,
         typer.Option(
             metavar="KEY",
-            help="Instead of creating a ticket, give the node with this key a slot as a guest. A node prints its key "
-            "while it waits.",
+            help="Instead of creating a ticket, approve the guest with this code or key under that name.",
         ),
     ] = None,
 ) -> None:
@@ -84,8 +84,7 @@ def invite(
     Whoever has the ticket is a member and can change the model, so send it privately. It works on any number of
     machines until you run `spikemesh admin ban FOLDER --invite NAME`. Only the run's admin can create invites.
 
-    In a public run, --guest invites one node without making it a member. It gets a slot even if the run is full or
-    closed, and its updates are checked like those of any guest.
+    In a public run, --guest is like `spikemesh admin approve` for one PC, and makes nobody a member.
 
     \b
     Examples:
@@ -105,34 +104,8 @@ def invite(
     typer.echo(describe_delivery(outcome, folder), err=True)
 
 
-admin.command(cls=Subcommand)(steer)
-
-
-@admin.command(cls=Subcommand)
-def close(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
-    """Close a public run to keys that have proved nothing yet.
-
-    This ends a flood of keys. Guests that have credit stay, and can come back. Anybody else waits until you run
-    `spikemesh admin open`, or invite them with `spikemesh admin invite --guest`. Only the run's admin can close it.
-
-    \b
-    Example:
-      spikemesh admin close my-run
-    """
-    print_outcome(_open_run(folder, yes=True).set_closed(True), folder)
-
-
-@admin.command(cls=Subcommand)
-def open(folder: Annotated[Path, FOLDER_ARGUMENT]) -> None:
-    """Let anybody join a public run again, after `spikemesh admin close`.
-
-    The nodes that have waited apply for a slot by themselves. Only the run's admin can open it.
-
-    \b
-    Example:
-      spikemesh admin open my-run
-    """
-    print_outcome(_open_run(folder, yes=True).set_closed(False), folder)
+for command in (door.approve, door.link, door.open, door.close, steer):
+    admin.command(cls=Subcommand)(command)
 
 
 @admin.command(cls=Subcommand)
@@ -237,9 +210,12 @@ def members(
     title = run.read_genesis().sealer_title
     print(f"\n{title.plural}: {', '.join(key[:ID_DIGITS] for key in result.sealers) or 'none'}")
     print(f"active invites: {escape_name(', '.join(result.active_invites)) or 'none'}")
-    if result.invited_guests:
-        invited = (f"{name} ({key[:ID_DIGITS]})" for key, name in result.invited_guests.items())
-        print(f"invited guests: {escape_name(', '.join(invited))}")
+    if result.approved_codes:
+        named = [f"{name} ({code})" for code, name in result.approved_codes.items() if name]
+        print(escape_name(", ".join([f"approved PCs: {len(result.approved_codes):,}", *named])))
+    if result.links:
+        links = (f"{link.name} ({link.num_used} of {link.num_pcs} PCs)" for link in result.links)
+        print(f"personal links: {escape_name(', '.join(links))}")
     if result.revoked_invites:
         print(f"revoked invites: {escape_name(', '.join(result.revoked_invites))}")
 
@@ -259,6 +235,8 @@ def _print_guests(guests: Sequence[Member], limit: int) -> None:
         (
             guest.key[:ID_DIGITS],
             guest.name,
+            guest.code,
+            "open door" if guest.is_from_open_door else guest.invite or "approval",
             describe_standing(guest),
             f"{guest.reputation:.2f}",
             guest.num_updates,
@@ -269,7 +247,7 @@ def _print_guests(guests: Sequence[Member], limit: int) -> None:
         for guest in sorted(guests, key=lambda guest: -guest.num_tokens)[:limit]
     ]
     numbers = ("reputation", "updates", "removed", "tokens")
-    print_table(("key", "name", "standing", *numbers, "last update"), rows, right=numbers)
+    print_table(("key", "name", "code", "came by", "standing", *numbers, "last update"), rows, right=numbers)
     if len(guests) > limit:
         print(f"and {len(guests) - limit} more; --all lists them")
 
@@ -363,13 +341,16 @@ def _describe_state(entry: LogEntry) -> str:
 def ban(
     folder: Annotated[Path, FOLDER_ARGUMENT],
     key: Annotated[
-        str | None, typer.Argument(metavar="KEY", help="The first digits of a key from `spikemesh admin members`.")
+        str | None,
+        typer.Argument(
+            metavar="KEY", help="A guest's code, or the first digits of a key from `spikemesh admin members`."
+        ),
     ] = None,
     invite: Annotated[
         str | None,
         typer.Option(
             metavar="NAME",
-            help="Ban this invite, and with it every key that has used it. An invited guest only loses its invite.",
+            help="Ban this invite, and with it every key that has used it. Or withdraw a guest's approval or link.",
         ),
     ] = None,
     retract: Annotated[bool, typer.Option("--retract", help="Also remove all earlier updates of these keys.")] = False,
@@ -414,6 +395,9 @@ def ban_guests(
         typer.Option(metavar="DURATION", help="Only guests whose first credit is at most this old, such as 90m or 2h."),
     ] = None,
     failed: Annotated[bool, typer.Option("--failed", help="Only guests that are no longer established.")] = False,
+    open_door: Annotated[
+        bool, typer.Option("--open-door", help="Only guests that came in while the run was open.")
+    ] = False,
     retract: Annotated[bool, typer.Option("--retract", help="Also remove all rounds with their work.")] = False,
     force: Annotated[bool, OUTDATED_OPTION] = False,
     yes: Annotated[bool, YES_OPTION] = False,
@@ -423,18 +407,24 @@ def ban_guests(
     A guest must meet every condition that you give. The command first shows how many do, and lists those with the most
     tokens. It never bans a member or an invited guest. Their tokens return to the budget. Only the run's admin can ban.
 
-    Keys that have proved nothing yet are in no aggregate, so this command does not see them. Keep them out with
-    `spikemesh admin close`, which also keeps the banned from returning with new keys.
+    If the run is open, first run `spikemesh admin close`, or the banned can return with new keys.
 
     \b
     Examples:
+      spikemesh admin ban-guests my-run --open-door
       spikemesh admin ban-guests my-run --since 6h --fewer-tokens 2M
       spikemesh admin ban-guests my-run --name "bot-*"
     """
     run = _open_run(folder, yes=yes)
     with usage_errors():
         outcome = run.ban_guests(
-            name=name, fewer_tokens=fewer_tokens, since=since, failed=failed, retract=retract, force=force
+            name=name,
+            fewer_tokens=fewer_tokens,
+            since=since,
+            failed=failed,
+            open_door=open_door,
+            retract=retract,
+            force=force,
         )
     print_outcome(outcome, folder)
 

@@ -13,7 +13,7 @@ from spikemesh.run.admin.steering import RunSettings
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.ui.cli.arguments import usage_errors
-from spikemesh.ui.cli.options import ACCEPT_DATA_OPTION, COLUMN_HELP, FOLDER_ARGUMENT, YES_OPTION
+from spikemesh.ui.cli.options import ACCEPT_DATA_OPTION, APPLY_AT_OPTION, COLUMN_HELP, FOLDER_ARGUMENT, YES_OPTION
 from spikemesh.ui.cli.render.moderation import confirm_preview, print_outcome
 from spikemesh.utils.files.hub import join_locations
 from spikemesh.utils.units import format_duration, format_token_progress, format_tokens
@@ -33,6 +33,7 @@ def steer(
     ] = None,
     column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
     accept_data: Annotated[bool, ACCEPT_DATA_OPTION] = False,
+    apply_at: Annotated[str | None, APPLY_AT_OPTION] = None,
     yes: Annotated[bool, YES_OPTION] = False,
 ) -> None:
     """Show or change the budget, learning rate, rounds or dataset.
@@ -56,7 +57,7 @@ def steer(
     confirm = partial(confirm_preview, yes=yes)
     run = Run(RunFolder.open_existing(folder), LANGUAGE_MODEL, confirm=confirm)
     location = join_locations(data) if data else None
-    if all(value is None for value in (tokens, lr, round_s, round_steps, location)):
+    if all(value is None for value in (tokens, lr, round_s, round_steps, location, apply_at)):
         _print_settings(run.settings())
         return
     with usage_errors():
@@ -68,6 +69,7 @@ def steer(
             data=location,
             column=column,
             accept_data=accept_data,
+            apply_at=apply_at,
         )
     print_outcome(outcome, folder)
 
@@ -81,5 +83,7 @@ def _print_settings(settings: RunSettings) -> None:
     if settings.round_s is not None:
         print(f"guests' rounds   {format_duration(settings.round_s)}")
     print(f"members' rounds  {settings.round_steps} steps")
+    if settings.apply_at:
+        print(f"codes go to      {settings.apply_at}")
     for change in settings.changes:
         print(f"changed after {format_tokens(change.num_tokens)} tokens: {change.text}")

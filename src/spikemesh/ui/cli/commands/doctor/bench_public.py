@@ -18,7 +18,6 @@ from spikemesh.run.handle import Run
 from spikemesh.run.monitor.event_log import read_events
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.run.pause import Pause
-from spikemesh.swarm.identity import Identity
 from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options
 from spikemesh.ui.cli.commands.doctor.bench_report import Row
 from spikemesh.ui.demo.processes import POLL_S, LocalSwarm, NodeProcess
@@ -75,10 +74,6 @@ def report_public_run(
     flags.append("--set=pause-on-battery=false")
     aggregator = NodeProcess(run_folder, [*flags, "--set=train=false"])
     guest = NodeProcess(RunFolder(folder / "guest"), flags)
-    # A run on this machine's own files takes only invited guests. `join` accepts a folder with files if it has a lock.
-    guest.folder.path.mkdir()
-    (guest.folder.path / "lock").touch()
-    run.invite_guest("guest", Identity.load_or_create(guest.folder.path).id.hex())
     start_s = time.monotonic()
     try:
         with LocalSwarm([guest, aggregator]) as swarm:
