@@ -59,7 +59,7 @@ class Rejection(StrEnum):
     REMOVED = "removed"
     """The aggregates with the credit no longer count, after a rollback, a retraction or a partition."""
     OVER_LIMIT = "over the limit"
-    """The update has more tokens than one may have, because the admin has just lowered the budget."""
+    """The update has more tokens than one may have, usually because the admin has just lowered the budget."""
     DISCARDED = "discarded"
     """The guest has gone back to the merged weights before it sent the work, or could not send it."""
     NOT_SAVED = "not saved"

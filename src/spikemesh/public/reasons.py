@@ -60,7 +60,7 @@ REASONS = {
         "The admin has rolled the run back or retracted an aggregate, or two aggregators had lost contact.",
     ),
     "over the limit": Reason(
-        "it exceeds what one update may hold since the admin has lowered the budget",
+        "it exceeds what one update may hold, usually because the admin has lowered the budget",
         "Later updates keep to that limit.",
     ),
     "discarded": Reason(

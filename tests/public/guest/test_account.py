@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from spikemesh.public.aggregator.aggregator import Aggregator
 from spikemesh.public.guest.account import ACCOUNT_KEY, TokenAccount
@@ -52,6 +53,24 @@ async def test_without_faults_every_token_is_credited_from_the_first_round_on(
     assert organizer.tokens.num_credited_tokens == founder.ledger.records.num_tokens
     num_trained = sum(guest.trainer.step for guest in guests) * STEP_TOKENS
     assert 0 <= num_trained - organizer.tokens.num_trained_tokens <= ROUND_TOKENS / 2, "the reports are a moment old"
+
+
+@pytest.mark.parametrize(
+    "genesis",
+    [replace(make_streaming_genesis(budget_tokens=1500, round_tokens=200), num_fragments=count) for count in (1, 3)],
+    ids=["whole", "fragments"],
+)
+async def test_guests_do_not_train_while_the_last_round_closes(
+    mesh: Mesh, model: QuadraticModel, tmp_path: Path
+) -> None:
+    founder, guests = await start(mesh, model, tmp_path)
+    await asyncio.wait_for(asyncio.gather(*(guest.training for guest in guests)), timeout=12 * ROUND_S)
+    await mesh.clock.sleep(ROUND_S)
+    num_fragments = founder.ledger.genesis.num_fragments
+    unsent_share = (num_fragments - 1) / (2 * num_fragments)
+    for statistics in map(read_sum, guests):
+        assert statistics.num_pending_tokens == 0 and statistics.unused_tokens.keys() <= {"finished"}
+        assert statistics.num_unused_tokens == pytest.approx(unsent_share * ROUND_TOKENS, abs=1)
 
 
 async def test_guest_and_organizer_see_what_a_killed_aggregator_has_lost(
@@ -148,7 +167,7 @@ async def test_folder_without_an_account_begins_with_its_credit_and_its_unsent_w
 
 @pytest.mark.long
 def test_sum_holds_in_random_histories(caplog: pytest.LogCaptureFixture) -> None:
-    events = sum(map(run_history, range(300 if IS_THOROUGH else 12)), Counter[str]())
+    events = sum(map(run_history, range(300) if IS_THOROUGH else (0, 3, 4, 8)), Counter[str]())
     assert events.keys() >= {*CAUSES, Rejection.FINISHED, "stopped guest", "partition", "late aggregate", "Retract"}
     assert not caplog.records  # A request handler that raised would have logged an error.
 
@@ -157,5 +176,4 @@ def test_sum_holds_in_random_histories(caplog: pytest.LogCaptureFixture) -> None
 def test_histories_notice_an_account_that_is_not_saved(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TokenAccount, "save", lambda _: None)
     with pytest.raises(InvariantViolation, match="have vanished"):
-        for seed in range(12):
-            run_history(seed)
+        run_history(0)

@@ -61,6 +61,9 @@ MAX_UNANSWERED = 5
 
 REMINDER_PERIOD_S = 600.0
 
+ENDING_ROUNDS = 1.25
+"""If the budget lasts only this many rounds like the last one, a guest waits for its credit before it trains on."""
+
 
 class _Need(Enum):
     """What the node needs a slot for."""
@@ -184,6 +187,16 @@ class Guest:
         if newest is None or newest.body.signer != self.node.id or fragment <= newest.body.fragment:
             return False
         return newest.body.seq > self.node.ledger.records.find_max_seq(self.node.id)
+
+    def awaits_end_of_run(self) -> bool:
+        """Return whether the round that this guest has just sent may spend the budget. Any thread may ask."""
+        records = self.node.ledger.records
+        listed_seq = records.find_max_seq(self.node.id)
+        if records.budget_tokens is None or all(each.seq <= listed_seq for each in self.account.list_unsettled()):
+            return False
+        entries = [records.guests[key] for key in records.active_workers & records.guests.keys()]
+        round_tokens = sum(entry.num_tokens - entry.num_excess_tokens for entry in entries)
+        return records.num_tokens + ENDING_ROUNDS * round_tokens >= records.budget_tokens
 
     async def deliver(self, record: Record, delta: Blob) -> None:
         """Store a fragment durably, and return without waiting for an aggregator. It must not be in the outbox yet."""

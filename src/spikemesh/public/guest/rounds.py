@@ -78,14 +78,14 @@ class GuestRounds(RoundPolicy):
         return self._node.clock.monotonic_s() - self._publishing_start_s >= MAX_LAG * self._guest.round_s
 
     def find_wait(self, learner: Learner) -> Wait | None:
-        """Wait while there is an obstacle, or if one more step would exceed the tokens that an aggregator credits."""
+        """Wait while there is an obstacle, or if one more step would probably not be credited."""
         poll_s = self._guest.round_s / POLLS_PER_ROUND
         state = self._guest.state
         if isinstance(state, Waiting):
             # The cause of unused updates may lie in what they have left in the weights.
             return Wait(describe_pause(state.obstacle), poll_s, discards_changes=state.obstacle is Obstacle.UNUSED)
         if not learner.round_steps:
-            return None
+            return Wait(None, poll_s) if self._guest.awaits_end_of_run() else None
         step_tokens = learner.round_tokens // learner.round_steps
         max_tokens = get_max_update_tokens(self._node.ledger.records)
         if not self._sender.may_train(step_tokens, round_tokens=learner.round_tokens, max_tokens=max_tokens):
