@@ -132,8 +132,8 @@ def create_fake_run(path: Path, theta0: npt.NDArray[np.float32] = THETA0, **fiel
     return folder
 
 
-async def _make_fake_volunteer(session: NodeSession, training: TrainingSetup) -> Worker:
-    trainer = FakeTrainer(training.config.seed or 0)
+async def _make_fake_volunteer(session: NodeSession, _: TrainingSetup | None = None) -> Worker:
+    trainer = FakeTrainer(session.config.seed or 0)
     return Worker(
         node=session.node,
         loop=lambda volunteer: asyncio.to_thread(trainer.run, StepHook(trainer.learner, volunteer)),
@@ -174,8 +174,7 @@ def seal_often() -> None:
 def instrument(*, cheap: bool) -> None:
     """Install the test hooks in this process."""
     if cheap:
-        training_side.plan_device = lambda training, genesis: training
-        TrainingSetup.estimate_usage = lambda *_: None
+        training_side.try_placement = lambda *_: None
     training_side.make_worker = _add_hooks(_make_fake_volunteer if cheap else training_side.make_worker)
 
 

@@ -8,6 +8,7 @@ import os
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ import pytest
 import spikemesh
 from spikemesh.diloco.policy import MemberRounds
 from spikemesh.errors import DuplicateKey
-from spikemesh.lm import train, worker
+from spikemesh.lm import train, worker_trainer
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
@@ -33,8 +34,8 @@ def test_old_trainer_is_freed_before_a_restart_with_a_new_key(tmp_path: Path, mo
     """A large model does not fit in memory twice, and the garbage collector may not run by itself for a long time."""
     trainers = WeakSet[train.Trainer]()
     num_alive = []
-    build_trainer = worker.build_trainer
-    plan_training = train.plan_training
+    build_trainer = worker_trainer.build_trainer
+    plan_training = worker_trainer.plan_training
 
     def build(*args: Any) -> train.Trainer:
         trainer = build_trainer(*args)
@@ -45,8 +46,8 @@ def test_old_trainer_is_freed_before_a_restart_with_a_new_key(tmp_path: Path, mo
         num_alive.append(len(trainers))
         return plan_training(*args, **options)
 
-    monkeypatch.setattr(worker, "build_trainer", build)
-    monkeypatch.setattr(train, "plan_training", plan)
+    monkeypatch.setattr(worker_trainer, "build_trainer", build)
+    monkeypatch.setattr(worker_trainer, "plan_training", plan)
     finds_one_copy = Mock(side_effect=chain([DuplicateKey], repeat(None)))
     monkeypatch.setattr(MemberRounds, "_check_for_copy", finds_one_copy)
     overrides = {"train.inner_steps": 1}
@@ -72,10 +73,12 @@ def test_only_a_cpu_trains_at_a_low_priority(tmp_path: Path, monkeypatch: pytest
     config = NodeConfig()
     monkeypatch.setattr("spikemesh.lm.train.device.check_device", Mock())
     for device, expected in (("cpu", max(config.nice, get_niceness())), ("cuda", get_niceness())):
-        monkeypatch.setattr("spikemesh.lm.train.device.select_device", Mock(return_value=device))
-        monkeypatch.setattr(train, "plan_training", Mock(return_value=train.DevicePlan(device=device, micro_batch=1)))
-        training = worker.plan_device(worker.TrainingSetup(config=config), genesis)
-        assert training.get_or_make_thread().submit(get_niceness).result() == expected
+        monkeypatch.setattr(worker_trainer, "select_device", Mock(return_value=device))
+        monkeypatch.setattr(
+            worker_trainer, "plan_training", Mock(return_value=train.DevicePlan(device=device, micro_batch=1))
+        )
+        placement = worker_trainer.place_model(config, genesis, ThreadPoolExecutor(1))
+        assert placement.thread.submit(get_niceness).result() == expected
 
 
 @pytest.mark.parametrize(
@@ -107,7 +110,7 @@ def test_worker_counts_bytes_and_warns_of_text_that_the_tokenizer_does_not_suit(
 
 def test_limits_apply_without_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trainers: list[train.Trainer] = []
-    build_trainer = worker.build_trainer
+    build_trainer = worker_trainer.build_trainer
 
     def build(*args: Any) -> train.Trainer:
         trainers.append(build_trainer(*args))
@@ -117,7 +120,7 @@ def test_limits_apply_without_a_restart(tmp_path: Path, monkeypatch: pytest.Monk
         statistics = run.statistics().worker
         return statistics and statistics.pause_reason and statistics.pause_reason.code
 
-    monkeypatch.setattr(worker, "build_trainer", build)
+    monkeypatch.setattr(worker_trainer, "build_trainer", build)
     run = spikemesh.create(tmp_path / "run", preset="tiny", tokens=10**6 * TINY_ROUND, data=argparse.__file__)
     folder = RunFolder(run.path)
     hour = time.localtime().tm_hour

@@ -15,7 +15,7 @@ from unittest import mock
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from spikemesh.diloco.rounds.worker import Worker
-from spikemesh.lm.worker import TrainingSetup
+from spikemesh.lm.worker import TrainingRequest, TrainingSetup
 from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.download.bootstrap import Contact
@@ -72,8 +72,7 @@ def in_virtual_time(rng: random.Random, watch: Callable[[NodeSession], None] | N
         mock.patch("spikemesh.swarm.transport.p2p.P2PTransport", transport),
         mock.patch("spikemesh.run.startup.SystemClock", VirtualClock),
         mock.patch("spikemesh.run.join.SystemClock", VirtualClock),
-        mock.patch("spikemesh.lm.worker.plan_device", lambda training, _: training),
-        mock.patch.object(TrainingSetup, "estimate_usage", lambda *_: None),
+        mock.patch("spikemesh.lm.worker.try_placement", lambda *_: None),
         mock.patch("spikemesh.lm.worker.make_worker", volunteer),
         mock.patch.object(
             Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(rng.randbytes(32))
@@ -97,6 +96,6 @@ async def join(folder: RunFolder, contact: Contact | None, stop: asyncio.Event, 
             working.result()
 
     config = NodeConfig(bind="127.0.0.1:0")
-    training = TrainingSetup(config=config) if trains else None
+    training = TrainingRequest(config=config) if trains else None
     plan = JoinPlan(folder=folder, config=config, model=LANGUAGE_MODEL, contact=contact, training=training)
     await run_node(plan, until=run_until_stopped)

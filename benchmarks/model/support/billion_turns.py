@@ -139,7 +139,7 @@ def _train(path: Path) -> int:
         alone = Participation(num_workers=1, staleness=0)
         for index in range(genesis.num_fragments):
             is_last = index == genesis.num_fragments - 1
-            snapshot = learner.end_round(alone, with_state=False) if is_last else learner.interrupt_round(alone)
+            snapshot = learner.end_round(alone) if is_last else learner.interrupt_round(alone)
             result = learner.compute_update(snapshot, partial(sender.compress, learner.outer, index=index))
             path.with_name(f"{index}.signs").write_bytes(result.delta)
         return result.num_tokens

@@ -292,7 +292,7 @@ class Volunteer(_Node):
         self._participation = estimate_participation(self._round_starts, self._activity, self.key, num_peers)
         self._round_starts = self._round_starts[1], dict(self._activity)
         self._delay_meter.end_round()
-        return self.worker.learner.end_round(self._participation, with_state=False)
+        return self.worker.learner.end_round(self._participation)
 
     def react(self, outcomes: Sequence[Outcome], aggregators: Sequence[Aggregator]) -> None:
         """After the `outcomes` of a round's fragments, move or pause as a real guest does."""

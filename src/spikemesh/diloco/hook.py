@@ -1,7 +1,7 @@
 """The step hook, which connects a training loop to a node. Start with `StepHook.sync`.
 
 The loop calls the hook after each optimizer step. Usually there is nothing to do. Otherwise the hook starts a *job*,
-which publishes a round or a fragment of it, waits until training may continue, or *rebases*: it adds the other workers'
+which publishes a fragment of a round, waits until training may continue, or *rebases*: it adds the other workers'
 newest updates to the weights in training. Only one job exists at a time. The `Learner` works on the weights, and the
 `Worker` is the node's side, whose `rounds` counts the rounds.
 
@@ -9,7 +9,7 @@ The hook has no rules about rounds. `rounds.state` says whether to train at all,
 is over, and compresses and publishes its update.
 
 The loop decides where jobs run. On a CPU, the built-in trainer runs them in its own thread, and so waits for them. It
-does the same if the policy has fragments, whose jobs are short. Otherwise, on a GPU and with `attach`, they run in the
+does the same if the fragments are small, so that jobs are short. Otherwise, on a GPU and with `attach`, they run in the
 background on a copy of the weights. A GPU would otherwise be idle while the host publishes, whereas on a CPU the copy
 would take the memory that training needs. Only the loop's thread touches the model.
 """
@@ -21,7 +21,6 @@ import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from enum import Enum, auto
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from spikemesh.diloco.outer.result import Participation
@@ -98,7 +97,7 @@ class StepHook:
 
     Attributes:
         job: The running job, if any.
-        is_publishing: Whether an update or a fragment is being published, and the model does not have the result yet.
+        is_publishing: Whether a fragment is being published, and the model does not have the result yet.
         is_done: Whether the run's budget is spent or the node is stopping.
 
     Example:
@@ -188,7 +187,6 @@ class StepHook:
             is_restored = self._rounds.restore_state(self._load_state)
             if not is_restored:
                 self._learner.reset(theta)
-            self._learner.step = max(self._learner.step, self._rounds.policy.find_first_step())
             del theta  # Otherwise these weights would be kept for as long as training is paused.
         self.job = self._start_job(self._start_round())
         self.sync()
@@ -271,7 +269,7 @@ class StepHook:
         self._on_round_end()
         self._worker.end_round()
         self._participation = rounds.participation.end_round()
-        snapshot = self._learner.end_round(self._participation, with_state=not rounds.policy.has_fragments())
+        snapshot = self._learner.end_round(self._participation)
         self._estimate.num_workers = self._participation.num_workers
         self._estimate.round_tokens = rounds.round_tokens or 1
         self._estimate.worker_tokens = snapshot.num_tokens
@@ -280,7 +278,7 @@ class StepHook:
 
     @property
     def _has_unsaved_state(self) -> bool:
-        return self._learner.round_steps > 0 or self._rounds.policy.has_fragments()
+        return self._learner.round_steps > 0 or bool(self._rounds.policy.state())
 
     def _finish_job(self, job_result: JobResult) -> None:
         # After any other result, the outer optimizer may lack the last update, which the model must keep.
@@ -328,9 +326,7 @@ class StepHook:
         if not self.is_publishing:  # After a start or a pause, no round has just counted the workers.
             self._participation = Participation(rounds.participation.count_workers(), staleness=0.0)
             self._estimate.num_workers = self._participation.num_workers
-        outer = self._learner.outer
-        # Other weights than the live ones would need a copy of the whole model. Those differ little.
-        self._worker.start_round(self._learner.evaluate, outer.live if rounds.policy.has_fragments() else outer.merged)
+        self._worker.start_round(self._learner.evaluate, rounds.policy.get_scored_weights(self._learner))
         return JobResult.CONTINUE
 
     async def _wait_for_policy(self, wait: Wait) -> JobResult:
@@ -344,20 +340,13 @@ class StepHook:
         return JobResult.CONTINUE
 
     async def _publish(self, snapshot: RoundSnapshot) -> JobResult:
-        """Compute an update or a fragment and publish it, even if the node begins to stop. Then continue training."""
+        """Compute a fragment and publish it, even if the node begins to stop. Then continue training."""
         learner = self._learner
         rounds = self._rounds
         policy = rounds.policy
-        compress = partial(policy.compress, learner, records=rounds.records)
         start_s = time.perf_counter()
         try:
-            if policy.has_fragments():
-                # A state from the last stop holds the changes that are about to be sent.
-                await self._worker.call(rounds.delete_states())
-                result = learner.compute_update(snapshot, compress)
-            else:
-                # The state is saved first, so that a crash never leaves a published update without its state.
-                result = learner.compute_update_and_save(snapshot, compress, rounds.save_next_state)
+            result = policy.compute_update(learner, snapshot, rounds.records, rounds.save_next_state)
         except UpdateWithheld as error:  # The update is not finite, far too large or clearly harmful.
             await self._worker.call(rounds.withhold(str(error)))
             self._take_merged_weights(discard_changes=True)
@@ -383,11 +372,8 @@ class StepHook:
         if not (discard_changes or self._rounds.has_new_weights):
             return
         merged = self._rounds.take_weights()
-        # A node from an old backup may learn only now that the run has counted the steps which it is repeating.
-        first_step = self._rounds.policy.find_first_step()
-        if discard_changes or merged.discards_changes or first_step > self._learner.step:
+        if discard_changes or merged.discards_changes:
             self._learner.reset(merged.theta)
-            self._learner.step = max(self._learner.step, first_step)
             self._rounds.policy.note_discard()
         else:
             self._learner.outer.rebase(merged.theta)

@@ -92,7 +92,7 @@ class RoundSnapshot:
     Attributes:
         is_over: False if the round continues, because only one of its fragments is due.
         num_tokens: The tokens of the round so far.
-        inner_state: The state of the model's inner optimizer, if it is to be saved.
+        inner_state: The state of the model's inner optimizer at the end of a round.
     """
 
     participation: Participation
@@ -220,16 +220,12 @@ class Learner:
         self._read_model()
         return RoundSnapshot(participation=participation, step=self.step, num_tokens=self.round_tokens, is_over=False)
 
-    def end_round(self, participation: Participation, *, with_state: bool = True) -> RoundSnapshot:
-        """Start the next round, and return the one that has ended. Pass it to `compute_update`.
-
-        Args:
-            with_state: Whether `compute_update_and_save` will need the inner optimizer's state.
-        """
+    def end_round(self, participation: Participation) -> RoundSnapshot:
+        """Start the next round, and return the one that has ended. Pass it to `compute_update`."""
         self._read_model()
         summary = self.model.summarize_round(self.round_steps, participation.num_workers)
         # With a mirror, the inner optimizer takes further steps before its state is saved.
-        inner_state = self.model.state(copy=self.mirror is not None) if with_state else {}
+        inner_state = self.model.state(copy=self.mirror is not None)
         snapshot = RoundSnapshot(
             participation=participation,
             summary=summary,

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import math
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -17,6 +19,7 @@ from spikemesh.swarm.codec import Tensors, sign_record
 from spikemesh.swarm.crdt import Record, RecordSet, Timeline, Update
 from spikemesh.swarm.crdt.timelines import continue_timeline
 from spikemesh.swarm.node import Node
+from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.scratch import Blob
 
 if TYPE_CHECKING:
@@ -26,6 +29,9 @@ if TYPE_CHECKING:
 
 COPY_CHECK_UPDATES = 1024
 """After each round, a member looks among this many newest updates for one by a copy of itself."""
+
+SaveState = Callable[[Tensors | None], None]
+"""Durably saves the state from which training continues after the next update. With None, it starts afresh there."""
 
 
 class Wait(NamedTuple):
@@ -45,27 +51,22 @@ class Wait(NamedTuple):
 class RoundPolicy(Protocol):
     """Decides about a worker's rounds. The methods with a body are optional.
 
-    A policy publishes one update per round, either as a whole or in fragments that are due one after the other.
+    A policy publishes one update per round, in fragments that are due one after the other. A member's only fragment
+    is the whole model.
 
-    `publish` and `set_training` are called in the node's event loop, `compress` in a job, and the methods that begin
-    with `note` in the loop's thread. Any of these threads may ask the questions, which must change nothing.
+    `publish` and `set_training` are called in the node's event loop, `compute_update` in a job, and the methods that
+    begin with `note` in the loop's thread. Any of these threads may ask the questions, which must change nothing.
     """
+
+    num_fragments: int
 
     # --- Questions
 
     def applies(self) -> bool:
         """Return whether this policy suits the node's current role."""
 
-    def has_fragments(self) -> bool:
-        """Return whether an update has several fragments.
-
-        A round then copies nothing as large as the model. The state is saved only when training stops, and the held-out
-        loss is that of the live weights.
-        """
-        return False
-
     def count_steps_left(self, learner: Learner) -> float:
-        """Return the steps until an update or a fragment is due: 0 if one is, and infinity if that is not known."""
+        """Return the steps until a fragment is due: 0 if one is, and infinity if that is not known."""
 
     def is_publishing_overdue(self, learner: Learner) -> bool:
         """Return whether the loop has trained as much as it may while the previous round is still being published."""
@@ -82,17 +83,18 @@ class RoundPolicy(Protocol):
         """Return the last update that this policy has signed, if that may be missing from the run's records."""
         return None
 
-    def find_first_step(self) -> int:
-        """Return the least number of steps that the worker must count as taken, even if it has lost its state."""
-        return 0
-
     def continues_update(self, fragment: int) -> bool:
         """Return whether this fragment belongs to the last update, and so has the same sequence number."""
         return False
 
+    def get_scored_weights(self, learner: Learner) -> Vector:
+        """Return the weights [A] whose held-out loss the worker reports."""
+
     # --- The update
 
-    def compress(self, learner: Learner, snapshot: RoundSnapshot, records: RecordSet) -> RoundResult:
+    def compute_update(
+        self, learner: Learner, snapshot: RoundSnapshot, records: RecordSet, save_state: SaveState
+    ) -> RoundResult:
         """Move the changes that are due out of the live weights. `records` are those of the merged weights.
 
         Raises:
@@ -103,7 +105,7 @@ class RoundPolicy(Protocol):
         """Sign an update, store it durably, and send it on its way without waiting for other nodes."""
 
     def state(self) -> Tensors:
-        """Return what the policy needs to continue in the middle of a round. It is saved when training stops."""
+        """Return what the policy needs to continue in the middle of a round. It is saved only when training stops."""
         return {}
 
     def load_state(self, state: State) -> None:
@@ -120,7 +122,7 @@ class RoundPolicy(Protocol):
         return None
 
     def note_due(self, learner: Learner) -> bool:
-        """Note that `compress` follows, and then `publish` unless the update is withheld.
+        """Note that `compute_update` follows, and then `publish` unless the update is withheld.
 
         Returns:
             Whether the round ends with this. Otherwise a further fragment follows.
@@ -139,6 +141,8 @@ class RoundPolicy(Protocol):
 class MemberRounds(RoundPolicy):
     """Ends a round after a number of steps, and publishes its largest changes to all nodes."""
 
+    num_fragments = 1
+
     def __init__(self, node: Node) -> None:
         self._node = node
         self._start_time_s = int(node.clock.time_s())
@@ -156,8 +160,14 @@ class MemberRounds(RoundPolicy):
     def is_publishing_overdue(self, learner: Learner) -> bool:
         return learner.round_steps >= learner.round_length.max_lag_steps
 
-    def compress(self, learner: Learner, snapshot: RoundSnapshot, records: RecordSet) -> RoundResult:
-        return learner.compress_largest(snapshot, records)
+    def get_scored_weights(self, learner: Learner) -> Vector:
+        return learner.outer.merged
+
+    def compute_update(
+        self, learner: Learner, snapshot: RoundSnapshot, records: RecordSet, save_state: SaveState
+    ) -> RoundResult:
+        # The state is saved first, so that a crash never leaves a published update without its state.
+        return learner.compute_update_and_save(snapshot, partial(learner.compress_largest, records=records), save_state)
 
     async def publish(self, update: Update, delta: Blob) -> None:
         """Publish an update. Raise `DuplicateKey` if a copy of this node publishes with the same key."""

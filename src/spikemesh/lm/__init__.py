@@ -14,7 +14,8 @@ Its text and its training:
 
 A run:
     create: Writes a new run.
-    worker, dataset: Load and recognize the dataset, build the trainer, and run its loop for a node.
+    dataset: Describes and recognizes its dataset.
+    worker, worker_data, worker_trainer: Run the training loop for a node, with its dataset and on its device.
     validation, evaluator, public: Measure the validation curve, the admin's losses and the guests' updates.
     plan: Estimates the costs.
 """

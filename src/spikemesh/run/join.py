@@ -63,17 +63,21 @@ LAST_UPLOAD_TIMEOUT_S = 10.0
 
 
 class Training(Protocol):
-    """How a node trains: with the built-in trainer (`TrainingSetup`), or in the user's loop (`spikemesh.attach`)."""
+    """How a node will train: with the built-in trainer (`TrainingRequest`), or in the user's loop (`attach`)."""
+
+    def accept_run(self, genesis: Genesis, settings: Settings) -> RunTraining | None:
+        """Adapt to the run before its weights are downloaded. Return None to only follow it, or raise to refuse it."""
+
+
+class RunTraining(Protocol):
+    """How a node trains the run that it has accepted."""
 
     @property
     def state_bytes(self) -> int:
-        """The size of the training state that is saved after each round. `accept_run` determines it."""
+        """The size of the training state that is saved after each round."""
 
     def estimate_usage(self, genesis: Genesis, settings: Settings) -> TrainingUsage | None:
-        """After `accept_run`, return what training will use of this machine, if that is known."""
-
-    def accept_run(self, genesis: Genesis, settings: Settings) -> Training | None:
-        """Adapt to the run before its weights are downloaded. Return None to only follow it, or raise to refuse it."""
+        """Return what training will use of this machine, if that is known."""
 
     async def make_worker(self, session: NodeSession) -> Worker:
         """Return the worker that serves the training loop. The node has caught up with its peers by then."""
@@ -234,7 +238,7 @@ async def _run_with_ticket(
 ) -> None:
     """Do what `run_node` does, but raise `TicketChanged`, `StateDamaged` and `TrafficLimitReached`."""
     contact = plan.contact
-    training = plan.training
+    training: RunTraining | None = None
     training_delay_s: float | None = None
 
     def accept_run(overview: Overview, events: EventBus) -> None:
@@ -245,7 +249,7 @@ async def _run_with_ticket(
         genesis = roster.genesis
         if plan.check_run is not None and not plan.folder.has_genesis:
             plan.check_run(genesis)
-        training = training and training.accept_run(genesis, roster.settings)
+        training = None if plan.training is None else plan.training.accept_run(genesis, roster.settings)
         state_bytes = None if training is None else training.state_bytes
         is_new = contact is not None and plan.folder.read_node_id() is None
         # If a decision kept a node from restarting, the node would never learn that the admin has taken it back.
@@ -396,7 +400,7 @@ def _can_dial(session: NodeSession) -> bool:
 async def _run_tasks(
     session: NodeSession,
     contact: Contact | None,
-    training: Training | None,
+    training: RunTraining | None,
     needs_new_key: asyncio.Event,
     training_delay_s: float | None,
     *,

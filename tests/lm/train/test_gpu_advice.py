@@ -88,7 +88,7 @@ def test_integrated_graphics_and_hidden_cards_need_no_advice(monkeypatch: pytest
 @pytest.mark.long
 def test_node_warns_if_its_model_would_train_on_the_card(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pretend(monkeypatch, RTX_3060)
-    monkeypatch.setattr("spikemesh.lm.train.config.SMALL_MODEL_PARAMETERS", 0)
+    monkeypatch.setattr("spikemesh.lm.worker_trainer.SMALL_MODEL_PARAMETERS", 0)
     notices: list[Notice] = []
     spikemesh.create(tmp_path / "run", preset="tiny", tokens=512)
     with spikemesh.join(tmp_path / "run", bind="127.0.0.1:0", precision="fp32", on_event=notices.append) as run:

@@ -16,7 +16,6 @@ import numpy as np
 import pytest
 
 from spikemesh.errors import TrafficLimitReached
-from spikemesh.lm.worker import TrainingSetup
 from spikemesh.notices import Code, Notice
 from spikemesh.run.backups import get_backup_path, write_with_backup
 from spikemesh.run.config.node_config import NodeConfig
@@ -71,7 +70,7 @@ class Nodes:
 
     def start(self, run: str | Path, options: dict, folder: Path | None = None, *, may_rest: bool = True) -> NodeThread:
         async def make_worker(session):
-            worker = await _make_fake_volunteer(session, TrainingSetup(config=session.config))
+            worker = await _make_fake_volunteer(session)
             self.workers.add(worker)
             return worker
 

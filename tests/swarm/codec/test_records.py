@@ -183,12 +183,12 @@ def test_aggregate_round_trip(guests: list[AggregateEntry]) -> None:
     [
         *({"key": bytes(31)}, {"name": "🧠" * 9}, {"num_updates": -1}, {"size": math.inf}),
         *({"proven_tokens": MAX_COUNTER + 1}, {"speed": MAX_TOKENS + 1}, {"step": -1}),
-        *({"num_excess_tokens": -1}, {"num_excess_tokens": ENTRIES[0].num_tokens + 1}),
+        *({"num_excess_tokens": -1},),
     ],
 )
 def test_entry_that_its_encoding_would_change_is_not_signed(change: dict[str, object]) -> None:
     with pytest.raises(ValueError, match="a guest's"):
-        sign_record(replace(AGGREGATE.body, aggregate=(replace(ENTRIES[0], **change),)), KEY)
+        sign_record(replace(AGGREGATE.body, **describe_aggregate([replace(ENTRIES[0], **change)])), KEY)
 
 
 @pytest.mark.parametrize("num_guests", [50, 200])

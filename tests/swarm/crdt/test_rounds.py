@@ -9,7 +9,6 @@ from collections.abc import Sequence
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from spikemesh.run.admin.outcome import compare
 from spikemesh.swarm.crdt import WEIGHT_ONE, Record, RecordSet, derive_aggregate_key
@@ -83,14 +82,6 @@ def test_round_counts_once(steps: tuple[Seal, ...]) -> None:
 
     after_gap = make_aggregate(ADA, [make_entry(GUS, seq=5)])
     assert records.insert([after_gap]).count_unused(GUS) == 2
-
-
-@is_sealed_or_not
-def test_highest_step_of_a_guest_outlasts_a_newer_entry_from_its_old_copy(steps: tuple[Seal, ...]) -> None:
-    current = make_aggregate(FOUNDER, [replace(make_entry(GUS, seq=30), step=300)])
-    outdated = make_aggregate(ADA, [replace(make_entry(GUS, seq=4), step=40)])
-    records = apply(START, current, *steps, outdated, *steps)
-    assert [records.find_max_step(key) for key in (GUS, HAL)] == [300, 0]
 
 
 def test_aggregator_may_list_its_guests_with_the_empty_delta_again_and_again() -> None:

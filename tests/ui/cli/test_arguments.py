@@ -274,7 +274,7 @@ def test_folder_option_is_not_ignored(new_run: RunFolder, tmp_path: Path) -> Non
 def test_options_are_not_saved_if_the_run_does_not_fit(
     run: Run, new_run: RunFolder, text: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("spikemesh.lm.worker.plan_device", Mock(side_effect=InsufficientMemory("too large")))
+    monkeypatch.setattr("spikemesh.lm.worker_trainer.place_model", Mock(side_effect=InsufficientMemory("too large")))
     before = new_run.read_config()
     assert (
         "too large" in run("join", new_run.path, "--data", text, f"--set=micro-batch={999}", "--bind", "127.0.0.1:0")[2]

@@ -52,7 +52,7 @@ def doctor(run: Run) -> Callable[..., Report]:
 
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
-    monkeypatch.setattr("spikemesh.lm.worker.plan_device", lambda *_: None)  # No family can build the fake model.
+    monkeypatch.setattr("spikemesh.lm.worker_trainer.place_model", lambda *_: None)  # The model is a fake.
     return create_fake_run(tmp_path / "node")
 
 

@@ -82,7 +82,7 @@ HANGS = "(lambda *_: print('now', flush=True) or time.sleep(3600))"
 def test_shutdown_does_not_wait_for_slow_startup(tmp_path: Path, text: Path) -> None:
     folder = create_fake_run(tmp_path / "node").path
     process = start_join(
-        f"worker.plan_device = lambda training, _: training; worker.build_trainer = {HANGS}",
+        f"worker.try_placement = lambda *_: None; worker._place_model = {HANGS}",
         *(str(folder), "--data", str(text)),
     )
     process.read_until("now")
@@ -95,7 +95,7 @@ def test_shutdown_does_not_wait_for_slow_startup(tmp_path: Path, text: Path) -> 
 def test_second_signal_exits_immediately(tmp_path: Path, text: Path) -> None:
     folder = create_fake_run(tmp_path / "node").path
     process = start_join(
-        "worker.plan_device = lambda training, _: training; worker.build_trainer = lambda *_: time.sleep(3600); "
+        "worker.try_placement = lambda *_: None; worker._place_model = lambda *_: time.sleep(3600); "
         f"import spikemesh.swarm.transport.p2p; spikemesh.swarm.transport.p2p.P2PTransport.close = {HANGS}",
         *(str(folder), "--data", str(text)),
     )

@@ -1,15 +1,16 @@
 """Manage a node's training rounds: count them, hand out the latest merged weights, and save the training state.
 
 `RoundManager.state` says what the training loop must do, and `RoundManager.policy` decides about its rounds. The loop's
-`StepHook` calls `start` once, and `take_weights` whenever it wants the merged weights. At the end of a round, it calls
-`save_next_state` and `make_update`, has the policy publish that update, and calls `count_update`.
+`StepHook` calls `start` once, and `take_weights` whenever it wants the merged weights. When a fragment is due,
+the policy computes it and calls `save_next_state`. The hook calls `make_update`, has the policy publish that, and calls
+`count_update`.
 
 The coroutines here run in the node's event loop. The training loop awaits them one at a time through `Worker.call`,
 and calls the other methods directly. `theta` is the flat float32 vector of trainable parameters.
 
 The optimizer state is saved before each update is published. After a crash, training therefore resumes from the
 last published round. A clean shutdown also saves the state, so training then resumes in the middle of the round. A
-policy with fragments saves it only then, so after a crash it continues from the merged weights with a fresh optimizer.
+policy may save it only then, so after a crash it continues from the merged weights with a fresh optimizer.
 
 After a rollback, the unfinished round and the optimizer state are discarded, because they were computed from weights
 that the admin has rejected.
@@ -54,7 +55,7 @@ PAUSE_POLL_S = 1.0
 REBASE_COORDINATES_PER_S = 5_000_000
 """Within a round, two pickups of new merged weights are one second apart for every this many parameters.
 
-With fragments, only those of one fragment count.
+Only those of one fragment count.
 
 Each pickup (a *rebase*) reads the sum of all updates and rewrites all weights. In a large swarm, doing so after every
 update would leave no time for training.
@@ -234,8 +235,8 @@ class RoundManager:
         damage = describe_damaged_file(path, "Training continues with a fresh optimizer state")
         if not path.exists():
             latest = self.records.get_latest(self._node.id)
-            is_expected = latest is not None and latest.rollback_id == self.rollback_id
-            if is_expected and not self.policy.has_fragments():
+            # Only an update that this node has published itself comes with a state.
+            if latest is not None and latest.worker == self._node.id and latest.rollback_id == self.rollback_id:
                 self._node.events.emit(damage)
             return True
         try:
@@ -281,9 +282,7 @@ class RoundManager:
     def _materialize(self, replica: Replica) -> Vector:
         self._last_replica = ref(replica)
         self.records = replica.records
-        num_changed = self._ledger.num_coordinates
-        if self.policy.has_fragments():
-            num_changed //= self._ledger.genesis.num_fragments
+        num_changed = self._ledger.num_coordinates // self.policy.num_fragments
         self._next_rebase_s = self._node.clock.monotonic_s() + num_changed // REBASE_COORDINATES_PER_S
         return self._ledger.materialize(replica.accumulator)
 
@@ -328,13 +327,10 @@ class RoundManager:
         self.pause_reason = None
 
     def count_update(self, update: Update, *, ends_round: bool = True) -> None:
-        """Count an update or a fragment that the policy has published."""
+        """Count a fragment that the policy has published."""
         self._seq = update.seq
         if ends_round:
             self.num_completed += 1
-
-    async def delete_states(self) -> None:
-        await self._node.offload(self._states.delete_others, None)
 
     async def delete_old_states(self) -> None:
         """Delete all saved states but that of the last published update."""
@@ -351,7 +347,7 @@ class RoundManager:
         self._node.events.emit(Notice.warning(Code.OWN_UPDATE_WITHHELD, text, reason=reason))
 
     def make_update(self, result: RoundResult) -> Update:
-        """Describe the round or the fragment that is due, for the policy to sign. Call `save_next_state` first."""
+        """Describe the fragment that is due, for the policy to sign. Call `save_next_state` first."""
         seq = self._seq if self.policy.continues_update(result.fragment) else self._next_seq
         return Update(
             run_id=self._ledger.run_id,
@@ -377,12 +373,18 @@ class RoundManager:
     def save_progress(self, state: Tensors) -> None:
         """Save the unfinished round. If it has diverged, keep the state of the last published round instead."""
         if are_finite(state):
-            # With fragments, a crash loses the state anyway, so the disk need not have room for two.
-            self._states.save(self._seq, state, keep=None if self.policy.has_fragments() else self._seq)
+            # If the policy has a state, a crash loses that anyway, so the disk need not have room for two.
+            self._states.save(self._seq, state, keep=None if self.policy.state() else self._seq)
 
-    def save_next_state(self, state: Tensors) -> None:
-        """Save the state that belongs to the next update. The last one stays, in case the next is never published."""
-        self._states.save(self._next_seq, state, keep=self._seq)
+    def save_next_state(self, state: Tensors | None) -> None:
+        """Save the state that belongs to the next update. The last one stays, in case the next is never published.
+
+        If the next update has no state, the last one is deleted, because its changes must not be sent again.
+        """
+        if state is None:
+            self._states.delete_others(None)
+        else:
+            self._states.save(self._next_seq, state, keep=self._seq)
 
     @property
     def _next_seq(self) -> int:

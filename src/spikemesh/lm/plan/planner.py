@@ -27,7 +27,7 @@ import msgspec
 
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.lm.data.estimate import DatasetEstimate
-from spikemesh.lm.plan.aggregator import AggregatorPlan, count_fragments, estimate_served_copies, plan_aggregator
+from spikemesh.lm.plan.aggregator import AggregatorPlan, estimate_served_copies, plan_aggregator
 from spikemesh.lm.plan.default_round import choose_min_round_s
 from spikemesh.lm.plan.delay import GUEST_S_PER_PARAMETER, Delay, estimate_delay
 from spikemesh.lm.plan.rules_of_thumb import (
@@ -232,7 +232,7 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
     Raises:
         NoSlots: If the aggregators' monthly limit is too low for a single guest.
     """
-    size = estimate_size(preset, has_mirror=not scenario.is_public or count_fragments(preset) == 1)
+    size = estimate_size(preset, has_mirror=not scenario.is_public)
     footprint = estimate_footprint(preset)
     config = preset.train
     num_workers = scenario.num_workers

@@ -80,7 +80,7 @@ def estimate_run_usage(
 ) -> TrainingUsage:
     """Estimate the usage of a worker that trains on `own_dataset`, or else on the run's dataset.
 
-    A worker of a public run is taken to be a guest, which has no mirror if it sends several fragments.
+    A worker of a public run is taken to be a guest, which has no mirror.
     """
     dataset = own_dataset or _estimate_run_dataset(genesis, settings)
     train_config = TrainConfig.from_run(genesis.train)
@@ -90,7 +90,7 @@ def estimate_run_usage(
         plan,
         dataset,
         num_threads=num_threads,
-        has_mirror=genesis.num_fragments == 1,
+        has_mirror=not genesis.is_public,
     )
 
 

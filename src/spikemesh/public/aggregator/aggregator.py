@@ -15,12 +15,12 @@ from blake3 import blake3
 from spikemesh.errors import SpikemeshError
 from spikemesh.notices import Code, Notice
 from spikemesh.public.aggregator.publishing import Publisher
-from spikemesh.public.aggregator.queue import GuestQueue, QueuedUpdate
+from spikemesh.public.aggregator.queue import GuestQueue
 from spikemesh.public.aggregator.run_screening import RunScreening, read_conditions
 from spikemesh.public.aggregator.schedule import Schedule
 from spikemesh.public.aggregator.slots import GRACE_ROUNDS
 from spikemesh.public.fragments import split_model
-from spikemesh.public.limits import find_rejection, get_max_update_tokens
+from spikemesh.public.limits import find_rejection
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import Submitted
 from spikemesh.public.screening.model import ScreeningModel
@@ -258,17 +258,15 @@ class Aggregator:
         self.queue.end_round(self._member_bytes)
         self._member_bytes = 0
 
-    async def _close(self, screening: RunScreening, cohort: Sequence[QueuedUpdate]) -> bool:
+    async def _close(self, screening: RunScreening, cohort: Sequence[Submitted]) -> bool:
         context = self._context
         replica = context.ledger.replica
         index = cohort[0].update.fragment
         rejections: Sequence[Rejection | None] = [None] * len(cohort)
         scaled_down = set[bytes]()
         has_published = False
-        max_claim = get_max_update_tokens(replica.records)
-        updates = [Submitted(update, delta, min(update.num_tokens, max_claim)) for update, delta in cohort]
         try:
-            closed = await context.offload(_screen, screening, context, updates, replica)
+            closed = await context.offload(_screen, screening, context, cohort, replica)
         except MEASURING_ERRORS as error:
             self._report_outage(error)
             # The cohort waits for the end of the outage, but only once, in case the cohort itself is the cause.

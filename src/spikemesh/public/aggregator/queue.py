@@ -13,7 +13,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -23,7 +22,7 @@ from spikemesh.public.aggregator.guest_log import GuestLog
 from spikemesh.public.aggregator.schedule import TRANSFER_SHARE, Schedule
 from spikemesh.public.aggregator.slots import Slots
 from spikemesh.public.aggregator.traffic import AggregatorTraffic
-from spikemesh.public.limits import count_aggregates, find_rejection, get_round_s
+from spikemesh.public.limits import count_aggregates, find_rejection, get_max_update_tokens, get_round_s
 from spikemesh.public.protocol import (
     FAULTS,
     MAX_OTHER_AGGREGATORS,
@@ -34,7 +33,8 @@ from spikemesh.public.protocol import (
     Submission,
     SubmissionState,
 )
-from spikemesh.public.signs import Selection, SignDelta, read_signs
+from spikemesh.public.screening.cohort import Submitted
+from spikemesh.public.signs import Selection, read_signs
 from spikemesh.run.config.link import Link
 from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import decode_record
@@ -65,13 +65,6 @@ MAX_ESTABLISHED_ATTEMPTS = 3
 
 MEMBER_TRAFFIC_RATE = 1 / 4
 """The weight of the last round in the moving average of the members' traffic."""
-
-
-class QueuedUpdate(NamedTuple):
-    """A fragment of a guest's update, and its validated delta."""
-
-    update: Update
-    delta: SignDelta
 
 
 class GuestQueue:
@@ -112,7 +105,7 @@ class GuestQueue:
         self._spools: dict[int, _Spool] = {}
         self._closing = set[tuple[bytes, int]]()  # The keys and the fragment of the cohort that is closing.
         self.downloading: dict[bytes, Update] = {}
-        self.cohorts: list[dict[bytes, QueuedUpdate]] = [{} for _ in schedule.fragments]
+        self.cohorts: list[dict[bytes, Submitted]] = [{} for _ in schedule.fragments]
         self.log = GuestLog(self.is_established, len(schedule.fragments))
 
     def is_established(self, key: bytes) -> bool:
@@ -354,7 +347,8 @@ class GuestQueue:
         except InvalidData:
             self.log.add(update, Rejection.INVALID)
         else:
-            self.cohorts[index][update.signer] = QueuedUpdate(update, delta)
+            num_tokens = min(update.num_tokens, get_max_update_tokens(context.ledger.records))
+            self.cohorts[index][update.signer] = Submitted(update, delta, num_tokens)
 
     async def _spool(self, index: int, blob: Blob) -> Blob:
         if index not in self._spools or self._spools[index].is_full:
@@ -363,7 +357,7 @@ class GuestQueue:
 
     # --- Closing a cohort
 
-    def start_closing(self) -> list[QueuedUpdate]:
+    def start_closing(self) -> list[Submitted]:
         """Return the open cohort. Call `judge` for each of its fragments, and then `end_closing`."""
         index = self._schedule.open_index
         self._schedule.start_closing()

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from spikemesh.diloco.outer.result import RoundResult
-from spikemesh.diloco.policy import RoundPolicy, Wait
+from spikemesh.diloco.policy import RoundPolicy, SaveState, Wait
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.public.fragments import split_model
 from spikemesh.public.guest.guest import Guest
@@ -19,6 +20,7 @@ from spikemesh.public.protocol import Rejection
 from spikemesh.public.reasons import describe_pause
 from spikemesh.swarm.codec import Tensors, sign_record
 from spikemesh.swarm.crdt import RecordSet, Update
+from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.scratch import Blob
 
 if TYPE_CHECKING:
@@ -35,10 +37,12 @@ POLLS_PER_ROUND = 32
 class GuestRounds(RoundPolicy):
     """Takes each fragment so that it is ready when the aggregator wants it, and has `guest` deliver it.
 
-    A round ends with its last fragment.
+    A round ends with its last fragment. It copies nothing as large as the model, so the state is saved only when
+    training stops, and the held-out loss is that of the live weights.
     """
 
     def __init__(self, guest: Guest) -> None:
+        self.num_fragments = guest.num_fragments
         self._guest = guest
         self._node = guest.node
         self._sender = FragmentSender(split_model(guest.node.ledger.genesis.tensors, guest.num_fragments))
@@ -53,9 +57,6 @@ class GuestRounds(RoundPolicy):
     def applies(self) -> bool:
         return self._node.role == "guest"
 
-    def has_fragments(self) -> bool:
-        return self._guest.num_fragments > 1
-
     def count_steps_left(self, learner: Learner) -> float:
         """Return 0 if a fragment would be late after one more step. None is due while nobody would take it."""
         due_s, _ = self._find_next(learner)
@@ -66,7 +67,7 @@ class GuestRounds(RoundPolicy):
     def _find_next(self, learner: Learner) -> tuple[float, int]:
         """Return the due time and the index of the next fragment that has something new. The time may be infinite."""
         # The state can change between `count_steps_left` and `note_due`, and the next in turn is then the best guess.
-        none_due = math.inf, (self._due_index + 1) % self._guest.num_fragments
+        none_due = math.inf, (self._due_index + 1) % self.num_fragments
         state = self._guest.state
         if not isinstance(state, Training) or self._node.ledger.records.is_budget_spent:
             return none_due
@@ -89,7 +90,7 @@ class GuestRounds(RoundPolicy):
         step_tokens = learner.round_tokens // learner.round_steps
         max_tokens = get_max_update_tokens(self._node.ledger.records)
         if not self._sender.may_train(step_tokens, round_tokens=learner.round_tokens, max_tokens=max_tokens):
-            return Wait(None, poll_s / self._guest.num_fragments)
+            return Wait(None, poll_s / self.num_fragments)
         return None
 
     def find_reason_to_discard(self, old: RecordSet, new: RecordSet) -> str | None:
@@ -104,16 +105,18 @@ class GuestRounds(RoundPolicy):
         newest = self._guest.outbox.newest
         return None if newest is None else newest.body
 
-    def find_first_step(self) -> int:
-        last = self.get_last_update()
-        own_step = 0 if last is None else last.step
-        return max(own_step, self._node.ledger.records.find_max_step(self._node.id))
-
     def continues_update(self, fragment: int) -> bool:
         return self._guest.continues_update(fragment)
 
-    def compress(self, learner: Learner, snapshot: RoundSnapshot, records: RecordSet) -> RoundResult:
-        return self._sender.compress(learner.outer, snapshot, self._due_index, max_bytes=self._guest.max_bytes)
+    def get_scored_weights(self, learner: Learner) -> Vector:
+        return learner.outer.live
+
+    def compute_update(
+        self, learner: Learner, snapshot: RoundSnapshot, records: RecordSet, save_state: SaveState
+    ) -> RoundResult:
+        save_state(None)  # A state from the last stop holds the changes that are about to be sent.
+        compress = partial(self._sender.compress, learner.outer, index=self._due_index, max_bytes=self._guest.max_bytes)
+        return learner.compute_update(snapshot, compress)
 
     async def publish(self, update: Update, delta: Blob) -> None:
         record = sign_record(replace(update, delay=self._delay_meter.delay), self._node.context.identity.private_key)
@@ -137,7 +140,7 @@ class GuestRounds(RoundPolicy):
     def note_due(self, learner: Learner) -> bool:
         self._publishing_start_s = self._node.clock.monotonic_s()
         _, self._due_index = self._find_next(learner)
-        is_last = self._due_index == self._guest.num_fragments - 1
+        is_last = self._due_index == self.num_fragments - 1
         if is_last:
             self._delay_meter.end_round()
         return is_last

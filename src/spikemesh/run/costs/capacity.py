@@ -149,7 +149,7 @@ class Footprint:
         snapshot_bytes = self.estimate_snapshot_bytes(num_updates)
         num_bytes = self.initial_bytes + (SEALED_COPIES + LIVE_COPIES) * snapshot_bytes
         if self.state_bytes is not None:
-            num_states = 1 if self.is_guest and self.num_fragments > 1 else STATE_COPIES
+            num_states = 1 if self.is_guest else STATE_COPIES
             num_bytes += num_states * self.state_bytes
             if self.initial_bytes <= MAX_COPY_BYTES:
                 # A worker keeps the merged weights in float32, and reads them from a snapshot that may be outdated.

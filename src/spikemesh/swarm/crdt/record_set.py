@@ -369,19 +369,6 @@ class RecordSet:
                 seqs.append(tallies.guests[key].max_seq)
         return max(seqs, default=0)
 
-    def find_max_step(self, key: bytes) -> int:
-        """Return the highest training step that any update has claimed for a guest or a member.
-
-        The newest update need not have it. It may come from an old copy of the guest, on the other side of a partition.
-        """
-        steps = [tally.max_step for tally in self.list_tallies(key)]
-        for record in self.tail.values():
-            if record.body.worker == key:
-                steps.append(record.body.step)
-            elif entry := record.body.find_entry(key):
-                steps.append(entry.step)
-        return max(steps, default=0)
-
     def count_unused(self, key: bytes) -> int:
         """Return how many of a guest's updates up to `find_max_seq` have no credit, besides those that were removed.
 

@@ -332,7 +332,6 @@ class Update(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_
             version_vector=None,
             timeline=None,
             num_tokens=entry.num_tokens,
-            step=entry.step,
             name=entry.name,
         )
 

@@ -68,7 +68,7 @@ class Tally(msgspec.Struct, kw_only=True, array_like=True):
         num_tips: The number of such updates.
         max_seq_lag: None of them follows an update whose sequence number is higher by more than this. It bounds the
             search for a new tip.
-        max_step: The highest training step, even of an update that no longer counts.
+        max_step: Unused. It keeps the place that it has in the tallies which nodes have saved.
         num_excess_tokens: How many of a guest's `num_counting_tokens` have spent no budget.
     """
 
@@ -235,7 +235,6 @@ class _Editor:
             self.tallies[key] = Tally(latest=update, last_id=entry.record.id, last_position=entry.position)
         tally = self._edit(key)
         tally.max_seq = max(tally.max_seq, update.seq)
-        tally.max_step = max(tally.max_step, update.step)
         if update.worker != key and update.aggregate is not None and update.aggregate[0].is_established:
             tally.was_established = True
         if update.proof is not None and update.proof.invite not in tally.invites:

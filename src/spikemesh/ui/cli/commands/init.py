@@ -320,7 +320,7 @@ def _print_hardware(run: RunFolder, num_guests: int) -> None:
     if not has_family(genesis) or genesis.num_coordinates < SMALL_MODEL_PARAMETERS:
         return
     preset = read_preset(genesis)
-    size = estimate_size(preset, has_mirror=genesis.num_fragments == 1)
+    size = estimate_size(preset, has_mirror=not genesis.is_public)
     memory = format_bytes(size.min_gpu_host_bytes)
     print(f"the smallest graphics card that trains it has {size.min_card_gb} GB, beside {memory} of main memory")
     if genesis.is_public:

@@ -7,6 +7,7 @@ prevent joining it raises, and `check_folder` turns the exception into an error 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 from spikemesh.errors import InvalidData, SpikemeshError, StoreBusy, StoreError, TicketError, missing_packages
 from spikemesh.run.folder import RunFolder
@@ -150,7 +151,6 @@ def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     """Check that this machine has the code of the run's model, and that it fits in its memory and on its disk."""
     from spikemesh.lm.public import make_screening_model
     from spikemesh.lm.registry import has_family
-    from spikemesh.lm.worker import TrainingSetup, plan_device
     from spikemesh.run.costs.capacity import check_join
     from spikemesh.run.keys import load_identity, will_be_guest
     from spikemesh.run.merged_weights import read_records
@@ -160,7 +160,9 @@ def check_capacity(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     config = run.read_config()
     training = None
     if config.train and has_family(genesis) and not missing_packages("train"):
-        training = plan_device(TrainingSetup(config=config), genesis)
+        from spikemesh.lm.worker_trainer import place_model
+
+        training = place_model(config, genesis, ThreadPoolExecutor(1))
     is_guest = genesis.is_public and will_be_guest(run, read_records(run.path).roster)
     if genesis.is_public and (identity := load_identity(run)):
         roster = read_records(run.path).roster
