@@ -99,6 +99,7 @@ READERS: list[tuple[Any, Callable[[Any], object]]] = [
             dataset=b"a",
             door=Door(is_open=True, max_guests=1, until_s=1),
             apply_at="a",
+            unlimited_guests=(bytes(32),),
         ),
         read_decision,
     ),

@@ -205,6 +205,7 @@ class Code(StrEnum):
     GUESTS_WAITING = auto()
     FLOOD_OF_KEYS = auto()
     APPLICANTS_WAITING = auto()
+    GUESTS_ABOVE_LIMIT = auto()
 
     # Conditions: problems of training
     LOSS_NOT_FINITE = auto()

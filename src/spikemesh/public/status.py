@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -14,15 +14,18 @@ from spikemesh.public.aggregator.aggregator import Aggregator
 from spikemesh.public.aggregator.slots import RECENT_TRIALS, count_regular_slots
 from spikemesh.public.guest.guest import Guest
 from spikemesh.public.guest.state import Training, Waiting
+from spikemesh.public.limits import MAX_MEDIAN_MULTIPLE
 from spikemesh.public.protocol import Rejection, TokenReport
 from spikemesh.public.reasons import REASONS
 from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, ScreenedGuest, TokenSum
 from spikemesh.swarm.crdt import RecordSet, derive_aggregate_key
 from spikemesh.swarm.node import Node
-from spikemesh.utils.units import format_count
+from spikemesh.utils.units import ID_DIGITS, format_count
 
 MAX_LISTED = 16
 """The maximum number of screened guests that are listed individually."""
+
+MAX_NAMED_ABOVE_LIMIT = 4
 
 MIN_UNUSED_IN_A_ROW = 3
 """A guest is told once this many of its updates in a row were not used. Fewer can happen to any honest guest."""
@@ -167,7 +170,29 @@ def describe_aggregator(aggregator: Aggregator, node: Node) -> AggregatorStatist
         screened=tuple(screened),
         outage=aggregator.outage,
     )
-    return replace(statistics, notices=tuple(iter_aggregator_problems(statistics)))
+    notices = (*iter_aggregator_problems(statistics), *_iter_above_limit(records, aggregator.queue.slots.holders))
+    return replace(statistics, notices=notices)
+
+
+def _iter_above_limit(records: RecordSet, keys: Collection[bytes]) -> Iterator[Notice]:
+    """Yield a notice if the last round of some of these guests has exceeded the limit on one key's tokens."""
+    decided = {*records.roster.banned, *(records.roster.settings.unlimited_guests or ())}
+    entries = [records.guests[key] for key in keys if key in records.guests and key not in decided]
+    above = sorted((entry for entry in entries if entry.num_excess_tokens), key=lambda entry: -entry.num_tokens)
+    if not above or records.is_budget_spent:
+        return
+    listed = ", ".join(
+        f"{entry.key.hex()[:ID_DIGITS]} ({entry.num_counted_tokens:,} of {entry.num_tokens:,})"
+        for entry in above[:MAX_NAMED_ABOVE_LIMIT]
+    )
+    yield Notice.warning(
+        Code.GUESTS_ABOVE_LIMIT,
+        f"only {MAX_MEDIAN_MULTIPLE} times the median guest's tokens count for {format_count(len(above), 'guest')} "
+        f"with more: {listed}",
+        hint="They keep all their credit. The admin can let a fast card count in full with `spikemesh admin lift-limit "
+        "FOLDER KEY`, or ban a liar with `spikemesh admin ban FOLDER KEY`. `spikemesh admin members FOLDER` lists all.",
+        keys=[entry.key.hex() for entry in above],
+    )
 
 
 def iter_guest_problems(guest: GuestStatistics) -> Iterator[Notice]:

@@ -536,6 +536,26 @@ class Run:
 
         return self._moderate(make_action, force=force, dry_run=dry_run)
 
+    def lift_limit(self, key: str, *, undo: bool = False, dry_run: bool = False) -> Outcome:
+        """Let a fast guest count for all its tokens, from the next round on.
+
+        For its weight and for the budget, a guest otherwise counts for at most four times the median guest's tokens.
+        `Member.is_above_limit` says who exceeds that. Nothing checks the tokens that a guest claims.
+
+        Args:
+            key: The first few hex digits of a key from `members`, or the guest's code.
+            undo: Apply the limit again.
+            dry_run: Only return what would happen.
+        """
+        from spikemesh.run.admin.guests import lift_limit
+
+        _check_is_text(key)
+
+        def make_action(records: RecordSet) -> Action:
+            return lift_limit(records, find_key(self._folder, records, key), undo=undo)
+
+        return self._moderate(make_action, dry_run=dry_run)
+
     def ban_guests(
         self,
         *,

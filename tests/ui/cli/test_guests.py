@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 import spikemesh
 from spikemesh.notices import Code, Notice
@@ -32,6 +33,7 @@ def test_guests_are_banned_by_their_name_credit_age_and_standing(tmp_path: Path,
     old = [make_entry(key, 1, name="old", num_tokens=500, is_established=True) for key in (ada, bo)]
     new = [make_entry(key, 2, name="Bot-\x1b[2J", is_established=True) for key in (friend, *bots)]
     new += [make_entry(ada, 2, name="ada", is_established=True), make_entry(bo, 2, name="bo")]
+    new[-2] = replace(new[-2], num_tokens=50, num_excess_tokens=46)
     with open_stopped_ledger(folder) as ledger:
         for seq, (entries, age_s) in enumerate([(old, 86_400), (new, 60)], 1):
             fields = {"time_s": int(time.time() - age_s), "clock": seq, "run_id": ledger.run_id}
@@ -40,6 +42,11 @@ def test_guests_are_banned_by_their_name_credit_age_and_standing(tmp_path: Path,
 
     def select(**conditions: object) -> set[bytes]:
         return {bytes.fromhex(guest.key) for guest in admin.ban_guests(**conditions, dry_run=True).banned_guests}
+
+    assert "1 above the limit" in run("admin", "members", admin.path)[1]
+    assert f"limit of {ada.hex()[:10]} lifted" in run("admin", "lift-limit", admin.path, ada.hex()[:10])[1]
+    assert "above the limit" not in run("admin", "members", admin.path)[1]
+    assert admin.lift_limit(ada.hex(), undo=True).changes == (f"limit of {ada.hex()[:10]} restored",)
 
     assert select(name="bot-*") == select(since="2h") == select(fewer_tokens=501) == set(bots)
     assert select(since="48h") == {ada, bo, *bots} and select(since="48h", failed=True) == {bo}

@@ -340,6 +340,7 @@ def _screen(screening: Screening, context: NodeContext, updates: Sequence[Submit
         context.ledger.materialize(replica.accumulator),
         num_aggregators=max(1, len(records.roster.sealers)),
         progress=records.num_tokens / budget_tokens,
+        unlimited_keys=set(records.roster.settings.unlimited_guests or ()),
     )
     # A node's heap never shrinks by itself (`keep_freed_memory`), so it would keep the size of its busiest cohort.
     release_freed_memory()

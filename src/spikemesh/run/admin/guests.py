@@ -10,11 +10,13 @@ from fnmatch import fnmatchcase
 from itertools import takewhile
 from typing import NamedTuple
 
+from spikemesh.errors import ModerationError
 from spikemesh.run.admin.history import Member, list_members
-from spikemesh.swarm.crdt import RecordSet
+from spikemesh.swarm.crdt import RecordSet, Settings
 from spikemesh.swarm.crdt.credit import Credit, add_up_credit
 from spikemesh.swarm.crdt.guest_list import Approval, derive_code
-from spikemesh.swarm.crdt.moderation import BanGuests
+from spikemesh.swarm.crdt.moderation import BanGuests, Steer
+from spikemesh.utils.units import ID_DIGITS
 
 
 class GuestFilter(NamedTuple):
@@ -69,3 +71,14 @@ def select_guests(records: RecordSet, conditions: GuestFilter, *, retract: bool)
     if conditions == GuestFilter(only_open_door=True):  # Nothing else is known of a guest without credit.
         codes = {code for code, approval in guest_list.approvals.items() if approval.opening is not None}
     return BanGuests(tuple(keys), retract, tuple(codes - guest_list.withdrawn - set(map(derive_code, keys))))
+
+
+def lift_limit(records: RecordSet, key: bytes, *, undo: bool) -> Steer:
+    """Return the action after which the guest `key` counts for all its tokens, or with `undo` no longer does."""
+    keys = set(records.roster.settings.unlimited_guests or ())
+    name = key.hex()[:ID_DIGITS]
+    if undo != (key in keys):
+        raise ModerationError(f"the limit of {name} is {'not' if undo else 'already'} lifted, so nothing was changed.")
+    if not undo and (not records.roster.genesis.is_public or records.is_member(key)):
+        raise ModerationError(f"{name} is no guest, so its tokens have no such limit.")
+    return Steer(Settings(unlimited_guests=tuple(sorted(keys ^ {key}))))

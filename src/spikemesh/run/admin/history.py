@@ -102,6 +102,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
         standing: For a guest, whether its updates pass screening, or have done so before.
         code: For a guest, the code that its owner has posted.
         is_from_open_door: Whether it is a guest that came in while the run was open, and has not been approved since.
+        is_above_limit: Whether it is a guest whose last round has counted only in part. See `Run.lift_limit`.
     """
 
     key: str
@@ -117,6 +118,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     standing: Standing | None = None
     code: str = ""
     is_from_open_door: bool = False
+    is_above_limit: bool = False
 
 
 class PersonalLink(msgspec.Struct, frozen=True, kw_only=True):
@@ -201,6 +203,7 @@ def _describe_member(records: RecordSet, key: bytes, *, was_established: bool) -
     guest_list = records.roster.guest_list
     code = derive_code(key)
     approval = guest_list.approvals.get(code, Approval(code, opening=guest_list.opening))
+    is_limited = key not in (records.roster.settings.unlimited_guests or ())
     return Member(
         key=key.hex(),
         name="" if signed is None else signed.name,
@@ -215,6 +218,7 @@ def _describe_member(records: RecordSet, key: bytes, *, was_established: bool) -
         standing=None if entry is None else _find_standing(entry, was_established=was_established),
         code="" if entry is None else format_code(code),
         is_from_open_door=entry is not None and approval.opening is not None,
+        is_above_limit=is_limited and entry is not None and entry.num_excess_tokens > 0,
     )
 
 

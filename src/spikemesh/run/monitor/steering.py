@@ -8,7 +8,7 @@ from functools import lru_cache
 from spikemesh.run.monitor.statistics import SettingsChange
 from spikemesh.swarm.crdt import Roster, Settings
 from spikemesh.swarm.crdt.guest_list import Door
-from spikemesh.utils.units import format_count, format_tokens
+from spikemesh.utils.units import ID_DIGITS, format_count, format_tokens
 
 MAX_LISTED_CHANGES = 100
 
@@ -29,6 +29,9 @@ def iter_changes(old: Settings, new: Settings) -> Iterator[str]:
         yield _describe_door(new.door)
     if new.apply_at != old.apply_at:
         yield "new place to apply at"
+    for key in sorted(set(old.unlimited_guests or ()) ^ set(new.unlimited_guests or ())):
+        verb = "lifted" if key in (new.unlimited_guests or ()) else "restored"
+        yield f"limit of {key.hex()[:ID_DIGITS]} {verb}"
 
 
 def _describe_door(door: Door) -> str:

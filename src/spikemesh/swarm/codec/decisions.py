@@ -30,7 +30,7 @@ from spikemesh.swarm.codec.signatures import SIGNATURE_BYTES, is_valid_signature
 from spikemesh.swarm.crdt import Decision, DecisionBody, Genesis, Rank, Roster, Settings
 from spikemesh.swarm.crdt.guest_list import CODE_BYTES, MAX_PCS, Door, GuestChanges
 from spikemesh.swarm.crdt.records import MAX_BUDGET_TOKENS, MAX_COUNTER
-from spikemesh.swarm.crdt.settings import MAX_LEARNING_RATE
+from spikemesh.swarm.crdt.settings import MAX_LEARNING_RATE, MAX_UNLIMITED_GUESTS
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -198,6 +198,9 @@ def find_settings_problems(settings: Settings) -> Iterator[str]:
     if settings.door is not None:
         yield from _find_door_problems(settings.door)
     yield from find_apply_at_problems(settings.apply_at or "")
+    unlimited = settings.unlimited_guests or ()
+    yield from check_range("the number of guests without a limit", len(unlimited), 0, MAX_UNLIMITED_GUESTS)
+    yield from _check_sizes(unlimited)
 
 
 def _check_sizes(keys: Iterable[bytes]) -> Iterator[str]:

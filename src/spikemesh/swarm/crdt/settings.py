@@ -14,6 +14,8 @@ from spikemesh.swarm.crdt.records import Genesis
 
 MAX_LEARNING_RATE = 10.0
 
+MAX_UNLIMITED_GUESTS = 256
+
 MAX_ROUND_GROWTH = 16
 """A member's round can become this many times as long as at first. Its update may claim the longest round ever set."""
 
@@ -30,6 +32,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, fo
         is_closed: Unused. A signed decision from before version 4 can have it.
         door: Whether a public run admits keys that the admin has not approved.
         apply_at: Where its volunteers should post their codes.
+        unlimited_guests: The keys that count for all their tokens, however few the median guest has.
     """
 
     budget_tokens: int | None = None
@@ -40,6 +43,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, fo
     is_closed: bool | None = None
     door: Door | None = None
     apply_at: str | None = None
+    unlimited_guests: tuple[bytes, ...] | None = None
 
     @classmethod
     def initial(cls, genesis: Genesis) -> Settings:

@@ -19,7 +19,7 @@ def attacks() -> Iterator[tuple[str, bytes]]:
     for field, value in _invalid_fields():
         yield f"{field} = {value!r:.60}", msgspec.msgpack.encode({**VALID, field: value})
     for field in VALID:
-        if field != "max_audited_tokens":  # A run without audits leaves it out.
+        if field != "max_audited_tokens":  # Only a run of version 3 has it.
             yield f"without {field}", msgspec.msgpack.encode({k: v for k, v in VALID.items() if k != field})
     for value in (0, -1, None, 1.0, 1 << 39):
         yield f"max_audited_tokens = {value}", msgspec.msgpack.encode({**VALID, "max_audited_tokens": value})

@@ -162,6 +162,24 @@ def sealer(
     print_outcome(outcome, folder)
 
 
+@admin.command(cls=Subcommand)
+def lift_limit(
+    folder: Annotated[Path, FOLDER_ARGUMENT],
+    key: Annotated[str, typer.Argument(metavar="KEY", help="The first digits of the guest's key, or its code.")],
+    undo: Annotated[bool, typer.Option("--undo", help="Apply the limit again.")] = False,
+) -> None:
+    """Let a fast guest count for all its tokens.
+
+    For its weight and for the budget, a guest otherwise counts for at most four times the median guest's tokens. Its
+    credit is whole either way. Nothing checks the tokens that a guest claims, so do this only if you trust its owner.
+
+    \b
+    Examples:
+      spikemesh admin lift-limit my-run 3fa85c01d2
+    """
+    print_outcome(_open_run(folder, yes=True).lift_limit(key, undo=undo), folder)
+
+
 def _check_removal_options(*, remove: bool, restore: str | None, force: bool) -> None:
     if not remove and (restore is not None or force):
         raise typer.BadParameter("--restore and --force apply only with --remove.")
@@ -226,7 +244,9 @@ def _is_guest(member: Member) -> bool:
 
 def _print_guests(guests: Sequence[Member], limit: int) -> None:
     def describe_standing(guest: Member) -> str | None:
-        return "banned" if guest.role == "banned" else guest.standing
+        if guest.role == "banned":
+            return "banned"
+        return "above the limit" if guest.is_above_limit else guest.standing
 
     standings = ", ".join(f"{count} {text}" for text, count in Counter(map(describe_standing, guests)).most_common())
     num_tokens = sum(guest.num_tokens for guest in guests)
