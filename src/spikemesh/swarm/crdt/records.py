@@ -197,7 +197,6 @@ class AggregateEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True,
     round: int
     num_updates: int
     num_tokens: int
-    num_excess_tokens: int = 0
     name: str = ""
     reputation: float = 0.0
     is_established: bool = False
@@ -206,6 +205,7 @@ class AggregateEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True,
     proven_tokens: int = 0
     speed: int = 0
     step: int = 0
+    num_excess_tokens: int = 0  # Saved tallies hold entries as arrays, so a new field must come last.
 
     @property
     def num_counted_tokens(self) -> int:

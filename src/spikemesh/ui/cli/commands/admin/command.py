@@ -162,6 +162,11 @@ def sealer(
     print_outcome(outcome, folder)
 
 
+def _check_removal_options(*, remove: bool, restore: str | None, force: bool) -> None:
+    if not remove and (restore is not None or force):
+        raise typer.BadParameter("--restore and --force apply only with --remove.")
+
+
 @admin.command(cls=Subcommand)
 def lift_limit(
     folder: Annotated[Path, FOLDER_ARGUMENT],
@@ -178,11 +183,6 @@ def lift_limit(
       spikemesh admin lift-limit my-run 3fa85c01d2
     """
     print_outcome(_open_run(folder, yes=True).lift_limit(key, undo=undo), folder)
-
-
-def _check_removal_options(*, remove: bool, restore: str | None, force: bool) -> None:
-    if not remove and (restore is not None or force):
-        raise typer.BadParameter("--restore and --force apply only with --remove.")
 
 
 @admin.command(cls=Subcommand)
