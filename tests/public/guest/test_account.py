@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 
@@ -99,14 +100,16 @@ async def test_stretched_rounds_lose_nothing(
 ) -> None:
     close = Aggregator._close
 
+    durations_s = chain([5 * ROUND_S], repeat(1.7 * INTERVAL_S))  # No receipt can foresee the first.
+
     async def close_slowly(*arguments: Any) -> bool:
-        await asyncio.sleep(1.7 * INTERVAL_S)
+        await asyncio.sleep(next(durations_s))
         return await close(*arguments)
 
     monkeypatch.setattr(Aggregator, "_close", close_slowly)
     founder, guests = await start(mesh, model, tmp_path, steps_s=(2.0, 3.0))
     for _ in range(100):
-        await mesh.clock.sleep(ROUND_S / 4)
+        await mesh.clock.sleep(ROUND_S / 3)
         assert not any(read_sum(guest).unused_tokens or read_sum(guest).notices for guest in guests)
     assert get_aggregator(founder).schedule.round_s > 3 * ROUND_S
     assert all(read_sum(guest).num_credited_updates >= 6 for guest in guests)
@@ -141,14 +144,16 @@ async def test_aggregator_notices_when_nobody_trains(mesh: Mesh, model: Quadrati
 
 
 async def test_late_credit_corrects_what_was_given_up(mesh: Mesh, model: QuadraticModel, tmp_path: Path) -> None:
-    _, (guest,) = await start(mesh, model, tmp_path, steps_s=(STEP_S,))
+    founder, (guest,) = await start(mesh, model, tmp_path, steps_s=(STEP_S,))
     await mesh.clock.sleep(2 * ROUND_S + 2 * INTERVAL_S + 1)
-    mesh.split(10)
-    await mesh.clock.sleep(6 * ROUND_S)
+    mesh.is_withheld = lambda digest: founder.ledger.records.find_by_delta(digest) is not None
+    await mesh.clock.sleep(7 * ROUND_S)
     assert read_sum(guest).unused_tokens.keys() == {"lost"}
-    mesh.split()
-    await mesh.clock.sleep(4 * ROUND_S)
+    assert describe_aggregator(get_aggregator(founder), founder).used_share < 1
+    mesh.is_withheld = lambda digest: False
+    await mesh.clock.sleep(6 * ROUND_S)
     assert not read_sum(guest).unused_tokens
+    assert describe_aggregator(get_aggregator(founder), founder).used_share == 1
 
 
 async def test_folder_without_an_account_begins_with_its_credit_and_its_unsent_work(

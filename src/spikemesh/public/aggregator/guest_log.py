@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -74,9 +74,10 @@ class GuestLog:
         established = {judged.key for judged in updates if judged.is_established}
         if established:
             updates = [judged for judged in updates if judged.key in established]
-        self.recent = {}
+        totals = defaultdict[Rejection | None, float](float)
         for judged in updates:
-            self.recent[judged.rejection] = self.recent.get(judged.rejection, 0.0) + judged.num_tokens
+            totals[judged.rejection] += judged.num_tokens
+        self.recent = {rejection: num_tokens for rejection, num_tokens in totals.items() if num_tokens > 0}
         self.num_recent_fragments = len(updates)
         self.is_recent_established = bool(established)
         self._rounds.append([])
@@ -111,7 +112,7 @@ class GuestLog:
         if len(self.reports) > MAX_LOGGED_KEYS:
             del self.reports[next(iter(self.reports))]
         num_lost = report.unused.get(Rejection.LOST, 0) - earlier.unused.get(Rejection.LOST, 0)
-        if num_lost > 0:
+        if num_lost:  # It is negative if the credit was only late.
             self._newly_lost[key] += num_lost
 
     def _add_recent(self, key: bytes, rejection: Rejection | None, num_tokens: float) -> None:

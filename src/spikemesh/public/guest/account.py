@@ -41,7 +41,7 @@ class _Signed(msgspec.Struct, kw_only=True):
 
     Attributes:
         awaited_seq: This aggregate of `aggregator`, or an earlier one, will hold the fragment.
-        delivered_s: The `Clock.boottime_s` at which it has left the outbox, or None if it has not.
+        delivered_s: The `Clock.boottime_s` since which its credit is awaited, or None while it is in the outbox.
     """
 
     id: FragmentId
@@ -139,6 +139,14 @@ class TokenAccount:
         with self._lock:
             for signed in self._find(_identify(update)):
                 signed.delivered_s = self._node.clock.boottime_s()
+
+    def keep_waiting(self, aggregator: bytes) -> None:
+        """Note that `aggregator` is still busy with the newest round, so the patience for that begins again."""
+        with self._lock:
+            delivered = [signed for signed in self._balances.signed if signed.delivered_s is not None]
+            for signed in delivered[-self._num_fragments :]:
+                if signed.aggregator == aggregator:
+                    signed.delivered_s = self._node.clock.boottime_s()
 
     def reject(self, fragment: FragmentId, reason: Rejection) -> None:
         """Note that a fragment is not used. Receipts repeat their outcomes, and each counts only once."""

@@ -427,6 +427,8 @@ class Guest:
             self._stretched_round_s = receipt.round_s
         if receipt.state in ("downloading", "queued"):
             self._last_aggregator = aggregator
+        if receipt.state in ("queued", "later"):
+            self.account.keep_waiting(aggregator)
         if receipt.state == "later" and self._is_delivery_late():
             self._choice.leave(aggregator)
         if offered is not None and receipt.state in ("downloading", "queued", "judged"):
