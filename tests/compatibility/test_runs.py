@@ -13,15 +13,17 @@ import pytest
 
 import spikemesh
 from spikemesh.lm.train.optimizer import InnerOptimizer
+from spikemesh.models.earlier_run import EarlierRun
 from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Code
 from spikemesh.run.config.node_config import NodeConfig, read_node_config
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
-from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.monitor.event_log import read_events
 from spikemesh.run.recover.backup_file import get_backup_file_path, read_backup_file
 from spikemesh.run.recover.steps import download_run, finish_recovery, write_folder
+from spikemesh.swarm.crdt.guest_list import AdmissionRules, derive_code
 from testbed.hang import wait_until
 from tests.compatibility import runs
 from tests.compatibility.generate import ROOT
@@ -69,6 +71,14 @@ def test_weights_define_the_same_model(expected: Expected) -> None:
 @pytest.mark.long  # The bucket's URL needs s3fs.
 def test_options_keep_their_values(expected: Expected) -> None:
     assert read_node_config(Path("options")) == NodeConfig().with_options(expected["options"])
+
+
+def test_guests_with_credit_are_approved_and_strangers_are_not(expected: Expected) -> None:
+    records = read_records(Path("organizer"))
+    assert records.guests and all(map(records.admits_guest, records.guests))
+    assert not records.admits_guest(bytes(32))
+    carried = EarlierRun.read(Path("organizer"), print).carry_over(AdmissionRules())
+    assert {voucher.code for voucher in carried.vouchers} == set(map(derive_code, records.guests))
 
 
 def test_run_rolls_back_to_its_restore_point(expected: Expected) -> None:

@@ -41,6 +41,7 @@ from spikemesh.swarm.crdt.roster import Revocation
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.node import Node
 from spikemesh.swarm.roles.admin import BANNED_KEY_BYTES
+from spikemesh.swarm.sync.rpc import fetch_genesis
 from testbed.simulator.cluster import Cluster, make_budget_genesis
 from testbed.simulator.fixtures import ADMIN_KEY, make_aggregate_update, make_entry, make_identity, peer_id
 from testbed.simulator.guests import (
@@ -119,6 +120,8 @@ async def test_newcomer_is_approved_by_its_code_during_a_flood(
         while True:
             with contextlib.suppress(PeerUnreachable):
                 await send_submission(transport, founder.transport.address, Submission(name="bot"))
+            with contextlib.suppress(PeerUnreachable):  # This uses up the allowance for replies to strangers.
+                await fetch_genesis(transport, founder.transport.address, cluster.run_id)
             await asyncio.sleep(ROUND_S / 2)
 
     with mock.patch("spikemesh.public.aggregator.doorkeeper.MAX_APPLICANTS", min(MAX_APPLICANTS, num_applicants)):
@@ -147,6 +150,7 @@ async def test_newcomer_is_approved_by_its_code_during_a_flood(
         assert "name like bot" in str(preview.flood_signs) and "within one minute" in str(preview.flood_signs)
 
         await founder.admin.apply(Approve((Approval(code), Approval(derive_code(guest.node.id)))))
+        assert await fetch_genesis(newcomer.transport, founder.transport.address, cluster.run_id) == cluster.genesis
         await cluster.wait_until(lambda: download.called and guest.num_fragments_sent > 0, timeout_s=2 * ROUND_S)
         await cluster.wait_until(lambda: guest.num_used > 0, timeout_s=2 * ROUND_S)
         assert set(get_aggregator(founder).queue.slots.holders) == {newcomer.id, guest.node.id}
@@ -196,6 +200,12 @@ async def test_door_opens_for_a_number_or_a_time(cluster: Cluster, model: Quadra
     await asyncio.sleep(60)
     assert ask(founder, KEYS[10:40]) == KEYS[10:30] and len(founder.ledger.roster.decisions) <= num_decisions + 2
 
+    await founder.admin.apply(Steer(Settings(door=Door(is_open=True, max_guests=5))))
+    for key in KEYS[30:32]:  # The second comes in just before the door closes, and has no approval yet.
+        assert ask(founder, [key])
+        await asyncio.sleep(1)
+    await founder.admin.apply(Steer(Settings(door=Door())))
+    await asyncio.sleep(1)
     await founder.admin.apply(approve(KEYS[10]))
     await founder.admin.apply(select_guests(founder.ledger.records, GuestFilter(only_open_door=True), retract=False))
     assert ask(founder, KEYS[:40]) == [KEYS[10]]

@@ -223,8 +223,8 @@ def iter_aggregator_problems(aggregator: AggregatorStatistics) -> Iterator[Notic
     if aggregator.num_applicants:
         yield Notice.warning(
             Code.APPLICANTS_WAITING,
-            f"volunteers are waiting for approval, with {format_count(aggregator.num_applicants, 'PC')}",
-            hint="The admin can approve them in the dashboard, or with `spikemesh admin approve FOLDER`.",
+            f"your approval is needed for {format_count(aggregator.num_applicants, 'waiting PC')}",
+            hint="Paste the volunteers' codes into the dashboard, or into `spikemesh admin approve FOLDER`.",
         )
     if not aggregator.is_closed and (signs := _list_signs_of_flood(aggregator)):
         yield Notice.warning(

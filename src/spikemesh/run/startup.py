@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 
 from spikemesh.errors import PeerUnreachable, TicketError
 from spikemesh.notices import Code, Notice
+from spikemesh.run.admin.applicants import format_key_code
 from spikemesh.run.config.limits import LiveConfig
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.traffic import TrafficMeter
@@ -173,7 +174,7 @@ async def open_node(
             meter.watch(partial(_count_traffic, transport, buckets))
             if origin is not None and not folder.has_genesis:  # The node may be stopped before anybody responds.
                 save_choices()
-            waiter = Waiter(origin, config, clock, events, deadline_s)
+            waiter = Waiter(origin, config, clock, events, deadline_s, format_key_code(identity.id.hex()))
             genesis = await waiter.retry(partial(load_or_fetch_genesis, folder, transport, buckets, contact, accept))
             model = model.for_run(genesis)
 

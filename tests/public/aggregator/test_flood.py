@@ -99,8 +99,11 @@ async def check_flood(num_keys: int, num_established: int, num_newcomers: int, n
         background += [group.create_task(newcomer.train()) for newcomer in newcomers]
         training = asyncio.gather(*(guest.train(num_rounds) for guest in guests))
         max_queued = 0
+        established = set[bytes]()  # Noise can pass screening once.
+        queue = get_aggregator(founder).queue
         while not training.done():
-            max_queued = max(max_queued, get_aggregator(founder).queue.num_updates)
+            max_queued = max(max_queued, queue.num_updates)
+            established.update(filter(queue.is_established, queue.slots.holders))
             await clock.sleep(ROUND_S / 8)
         await clock.sleep(ROUND_S)  # The last updates reach an aggregate.
         for task in background:
@@ -109,7 +112,7 @@ async def check_flood(num_keys: int, num_established: int, num_newcomers: int, n
         assert count_used(keys) - num_used_before >= 0.9 * num_established * num_rounds
         num_admitted = sum(count_used([newcomer.node.id]) > 0 for newcomer in newcomers)
         assert num_admitted > 0
-        assert max_queued <= MAX_NEW_KEYS + num_established + num_admitted, "newcomers become established too"
+        assert max_queued <= MAX_NEW_KEYS + len(established)
 
 
 def test_flood_neither_displaces_established_guests_nor_locks_a_newcomer_out() -> None:

@@ -31,6 +31,7 @@ from tests.run.moderated import create_tiny_run
 from tests.shared import build_once
 from tests.ui.dashboard.conftest import FAKE_HOST
 from tests.ui.dashboard.test_browser import check_accessibility, get_fact
+from tests.ui.dashboard.test_words import JARGON
 
 pytestmark = pytest.mark.long
 
@@ -84,8 +85,8 @@ def test_page_is_complete_before_the_node_has_run(page: Page, folder: RunFolder)
     requests: list[str] = []
     page.on("request", lambda request: requests.append(request.url))
     show(page, render(folder))
-    assert "only invited" in page.inner_text("#summary") and "%" not in page.inner_text("#health")
-    assert page.is_visible("#invite-note")
+    assert "anyone can apply" in page.inner_text("#summary") and "%" not in page.inner_text("#health")
+    assert page.is_visible("#approval-note")
     assert page.inner_text("#purpose") == ABOUT.purpose
     assert page.locator("#about dd").all_inner_texts() == ["Ada", ABOUT.contact, "MIT", "example.org/source"]
     links = page.evaluate("[...document.links].map(link => link.href)")
@@ -189,9 +190,24 @@ def test_workers_of_earlier_runs_take_no_rank_in_this_one(page: Page, folder: Ru
     assert page.locator("#workers bdi").all_inner_texts() == ["old"]
 
 
-def test_page_of_an_open_run_asks_for_no_invite(page: Page, folder: RunFolder) -> None:
+def test_page_says_how_to_get_in(page: Page, folder: RunFolder) -> None:
+    state = parse_state(render(folder))
+    show_state(page, state, apply_at="https://forum.example.org/t/1")
+    assert page.get_attribute("#approval-note a", "href") == "https://forum.example.org/t/1"
+    assert not JARGON.search(page.inner_text("#approval-note")) and not page.is_visible("#link-note")
+    show_state(page, state, needs_approval=False, open_until_s=1)
+    assert page.is_visible("#approval-note"), "the opening has ended since the page was written"
+
+    for fragment, is_personal in [(f"#pc-{24 * 'a'}", True), (f"#pc-{24 * 'a'};reboot", False)]:
+        page.goto("about:blank")
+        show(page, render(folder), URL + fragment)
+        assert page.inner_text("#join").split()[2] == URL + is_personal * fragment
+        assert page.is_visible("#link-note") == is_personal != page.is_visible("#approval-note")
+
+
+def test_page_of_an_open_run_asks_for_no_approval(page: Page, folder: RunFolder) -> None:
     show_state(page, parse_state(render(folder)), needs_approval=False)
-    assert "anyone can join" in page.inner_text("#summary") and not page.is_visible("#invite-note")
+    assert "anyone can join" in page.inner_text("#summary") and not page.is_visible("#approval-note")
 
 
 def test_old_page_claims_neither_activity_nor_an_end(page: Page, folder: RunFolder) -> None:
@@ -201,7 +217,7 @@ def test_old_page_claims_neither_activity_nor_an_end(page: Page, folder: RunFold
     show_state(
         page, state, is_running=True, needs_approval=False, num_tokens=HOUR_S, budget_tokens=11 * HOUR_S, pace=pace
     )
-    assert "is open" in page.inner_text("#summary") and "In 10 h" in get_fact(page, "Expected end").inner_text()
+    assert "under way" in page.inner_text("#summary") and "In 10 h" in get_fact(page, "Expected end").inner_text()
     for age_s, age in ((3 * HOUR_S, "3 h"), (3 * DAY_S, "3 days")):
         page.clock.set_fixed_time(state["frozen_s"] + age_s)
         page.reload()

@@ -13,6 +13,7 @@ from spikemesh.errors import ModerationError
 from spikemesh.public.limits import MIN_GRACE_S, get_round_s
 from spikemesh.public.protocol import Submission
 from spikemesh.run.admin.applicants import MAX_APPLICANTS, Applicant, WaitingList
+from spikemesh.swarm.clock import give_up_after
 from spikemesh.swarm.codec import is_valid_proof
 from spikemesh.swarm.codec.codes import format_code
 from spikemesh.swarm.codec.decisions import MAX_ROSTER_BYTES, count_roster_bytes
@@ -104,7 +105,14 @@ class Doorkeeper:
         while True:
             await self._has_unsigned.wait()
             await self.sign()
-            await self._node.clock.sleep(max(MIN_SIGNING_PERIOD_S, get_round_s(self._node.ledger.records)))
+            await self._wait_for_next_batch()
+
+    async def _wait_for_next_batch(self) -> None:
+        """Wait for a round, or until the door changes. An admin who closes it may want to ban all who have come in."""
+        ledger = self._node.ledger
+        door = ledger.roster.guest_list.door
+        async with give_up_after(max(MIN_SIGNING_PERIOD_S, get_round_s(ledger.records))):
+            await self._node.admission.wait_for(lambda: ledger.roster.guest_list.door != door)
 
     async def sign(self) -> None:
         """Record the keys that were admitted since the last call, in one decision."""

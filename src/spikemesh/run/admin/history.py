@@ -29,7 +29,7 @@ from spikemesh.run.merged_weights import (
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.swarm.codec.codes import find_codes, format_code
 from spikemesh.swarm.crdt import WEIGHT_ONE, AggregateEntry, RecordSet, Roster, Update
-from spikemesh.swarm.crdt.guest_list import Approval, GuestList, derive_code
+from spikemesh.swarm.crdt.guest_list import Approval, GuestList, Voucher, derive_code
 from spikemesh.swarm.crdt.records import FULL_SHARE, derive_aggregate_key
 from spikemesh.swarm.crdt.rounds import find_rounds
 from spikemesh.swarm.crdt.tallies import Entry
@@ -149,9 +149,9 @@ def read_members(folder: RunFolder) -> Members:
     records = read_records(folder.path)
     roster = records.roster
     guest_list = roster.guest_list
-    named = [entry for entry in (*guest_list.approvals.values(), *guest_list.vouchers.values()) if entry.name]
+    named: list[Approval | Voucher] = [*guest_list.approvals.values(), *guest_list.vouchers.values()]
     revoked = [invite.name for invite in roster.invites.values() if invite.key in roster.revoked]
-    revoked += [entry.name for entry in named if entry.code in guest_list.withdrawn]
+    revoked += [entry.name for entry in named if entry.name and entry.code in guest_list.withdrawn]
     return Members(
         members=list_members(records),
         sealers=tuple(key.hex() for key in records.sealers_in_turn),

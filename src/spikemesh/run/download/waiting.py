@@ -53,16 +53,24 @@ class Waiter:
         origin: None if the node has not joined a public run. It then neither retries nor reads a page.
         config: The node's options, which decide whether it can use a new ticket.
         deadline_s: The value of `Clock.boottime_s()` at which the node stops.
+        code: The code of the node's key. A flood can keep the run from answering until the admin has approved it.
     """
 
     def __init__(
-        self, origin: Origin | None, config: NodeConfig, clock: Clock, events: EventBus, deadline_s: float | None = None
+        self,
+        origin: Origin | None,
+        config: NodeConfig,
+        clock: Clock,
+        events: EventBus,
+        deadline_s: float | None = None,
+        code: str = "",
     ) -> None:
         self._origin = origin
         self._config = config
         self._clock = clock
         self._events = events
         self._deadline_s = deadline_s
+        self._code = code
         # Each new ticket leads to a new waiter, so a page that always changes must not be read at once.
         self._next_read_s = clock.boottime_s() + PAGE_PERIOD_S
         self._last_problem = ""
@@ -95,7 +103,7 @@ class Waiter:
             if now_s >= next_reminder_s or (is_other_version and not has_named_version):
                 has_named_version |= is_other_version
                 next_reminder_s = now_s + REMINDER_PERIOD_S
-                self._events.emit(_describe_wait(now_s - start_s, failure))
+                self._events.emit(_describe_wait(now_s - start_s, failure, self._code))
             # The jitter keeps a night's newcomers from arriving in the same second.
             await self._clock.sleep(delay_s * random.uniform(0.5, 1.0))
             delay_s = min(2 * delay_s, MAX_RETRY_S)
@@ -143,13 +151,15 @@ class Waiter:
         self._last_problem = problem
 
 
-def _describe_wait(waited_s: float, failure: PeerUnreachable) -> Notice:
+def _describe_wait(waited_s: float, failure: PeerUnreachable, code: str) -> Notice:
     if isinstance(failure, OtherProtocol):
         text = f"cannot join the run: {failure.problem}"
         return Notice.warning(Code.OTHER_VERSION, text, hint=advise_upgrade(may_be_earlier=True))
     if waited_s >= REMINDER_PERIOD_S:
         return Notice.warning(Code.WAITING_FOR_RUN, f"still waiting for the run after {format_duration(waited_s)}")
     hint = "The organizer's computer may be asleep. Leave this running, and it continues by itself. Ctrl-C stops it."
+    if code:
+        hint += f" You can already apply with this PC's code: {code}."
     return Notice.warning(
         Code.WAITING_FOR_RUN,
         f"waiting for the run to come online: {failure.problem}",
