@@ -63,6 +63,12 @@ def test_folder_has_the_same_digest_credit_and_validation_set(expected: Expected
     assert code == 0 and spikemesh.open(name).statistics().digest[:10] in output
 
 
+def test_sum_of_a_guests_tokens_begins_with_its_credit(run: Run) -> None:
+    code, output, _ = run("status", "guest", "--json")
+    guest = json.loads(output)["guest"]
+    assert code == 0 and guest["num_trained_tokens"] == guest["num_credited_tokens"] > 0
+
+
 def test_weights_define_the_same_model(expected: Expected) -> None:
     for name, loss in expected["first_losses"].items():
         assert runs.measure_loss(name) == pytest.approx(loss, rel=1e-3)
