@@ -63,6 +63,7 @@ def test_folder_has_the_same_digest_credit_and_validation_set(expected: Expected
     assert code == 0 and spikemesh.open(name).statistics().digest[:10] in output
 
 
+@pytest.mark.usefixtures("expected")
 def test_sum_of_a_guests_tokens_begins_with_its_credit(run: Run) -> None:
     code, output, _ = run("status", "guest", "--json")
     guest = json.loads(output)["guest"]
