@@ -29,7 +29,6 @@ from tests.public.screening.toy import (
     Floats,
     ToyRun,
     count_used,
-    get_tokens,
     make_key,
     to_dense,
 )
@@ -163,7 +162,7 @@ def test_a_demoted_guest_of_another_aggregator_does_not_count(run: ToyRun) -> No
 
 
 def sign_aggregate(closed: ClosedCohort) -> None:
-    num_tokens = sum(get_tokens(closed))
+    num_tokens = sum(entry.num_counted_tokens for entry in closed.entries)
     sign_record(
         replace(AGGREGATE.body, aggregate=closed.entries, num_tokens=num_tokens, loss_change=closed.loss_change), KEY
     )
