@@ -115,7 +115,7 @@ class Experiment:
         private_text = InMemoryDataset(self._read("stories", "train"), []).train_text[-PRIVATE_BYTES:]
         model = task.make_screening_model(private_text, num_fragments)
         aggregators = emulation.make_aggregators(task, model, 1, num_fragments)
-        guests = [emulation.make_guest(task, index, aggregators[0]) for index in range(NUM_GUESTS)]
+        guests = [emulation.make_guest(task, index, aggregators[0], NUM_GUESTS) for index in range(NUM_GUESTS)]
         round_steps = preset.train.inner_steps
         swarm = emulation.Swarm(task.theta0, guests, aggregators, latency=SIMULATED_DELAY * round_steps)
         swarm.run(preset.train)

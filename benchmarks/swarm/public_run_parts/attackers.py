@@ -83,7 +83,8 @@ class Attack:
 
     def _make_attacker(self, index: int) -> Volunteer:
         number = self.num_honest + index
-        attacker = make_guest(self.task, number, self.swarm.aggregators[number % len(self.swarm.aggregators)])
+        aggregator = self.swarm.aggregators[number % len(self.swarm.aggregators)]
+        attacker = make_guest(self.task, number, aggregator, self.num_honest)
         attacker.on_update = self._on_update
         return attacker
 

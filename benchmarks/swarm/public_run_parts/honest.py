@@ -67,7 +67,7 @@ def _make_run(workers: int, rounds: int, steps: int, fragments: int = 8) -> Swar
 
 CASES = {
     "adamw": Case("from random weights to the end", _make_run(8, 60, 8)),
-    "transformers": Case(f"{PRETRAINED_MODEL} continues", _make_run(2, 8, 16), _continue),
+    "transformers": Case(f"{PRETRAINED_MODEL} continues", _make_run(2, 4, 8), _continue),
 }
 
 

@@ -171,7 +171,8 @@ def make_swarm(run: SwarmRun, task: Task, private_text: ConcatenatedText) -> Swa
     aggregators = emulation.make_aggregators(task, model, run.aggregators, run.fragments)
     if aggregators:
         volunteers = [
-            emulation.make_guest(task, index, aggregators[index % len(aggregators)]) for index in range(run.workers)
+            emulation.make_guest(task, index, aggregators[index % len(aggregators)], run.workers)
+            for index in range(run.workers)
         ]
     else:
         volunteers = emulation.make_members(task.make_workers(run.workers), inner_steps)

@@ -328,9 +328,10 @@ def make_members(workers: Sequence[Trainer], inner_steps: int) -> list[Volunteer
     return members
 
 
-def make_guest(task: Task, index: int, aggregator: Aggregator) -> Volunteer:
-    """Create the guest with this number, which reads the whole text in an order of its own."""
-    return Volunteer(key=make_key(index), worker=task.make_worker(task.corpus.train_text, index), aggregator=aggregator)
+def make_guest(task: Task, index: int, aggregator: Aggregator, num_guests: int) -> Volunteer:
+    """Create the guest with this number, which reads random parts of the text, as a real one does."""
+    text = task.sample_text(index, task.train_config.budget_tokens // num_guests)
+    return Volunteer(key=make_key(index), worker=task.make_worker(text, index), aggregator=aggregator)
 
 
 def make_aggregators(task: Task, model: ScreeningModel, count: int, num_fragments: int = 1) -> list[Aggregator]:

@@ -15,6 +15,7 @@ from benchmarks.model.support.short_training import make_initial_weights
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.lm.create import add_tokenizer
 from spikemesh.lm.data import Text, TokenizedText, sample_batch, take_eval_sequences
+from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.family import Family
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.public import build_screening_model
@@ -28,6 +29,10 @@ from spikemesh.public.screening.model import ScreeningModel
 Floats = npt.NDArray[np.float32]
 
 MAX_MICRO_BATCH = 16
+
+PASSAGE_BYTES = 8192
+SAMPLE_BYTES_PER_TOKEN = 16
+"""This leaves a guest that is several times as fast as the mean enough text."""
 
 
 def initialize_on_text(preset: Preset, text: Text) -> tuple[Family, Floats]:
@@ -84,6 +89,13 @@ class Task:
     def make_workers(self, count: int) -> list[Trainer]:
         """Create workers that each train on their own shard of the corpus."""
         return [self.make_worker(self.corpus.get_shard(index, count), index) for index in range(count)]
+
+    def sample_text(self, index: int, num_tokens: int) -> ConcatenatedText:
+        """Return random passages for the worker with this number. Tokenizing all text would outlast its training."""
+        text = self.corpus.train_text
+        starts = np.random.default_rng([self.seed, index]).permutation(range(0, len(text), PASSAGE_BYTES)).tolist()
+        num_passages = 1 + SAMPLE_BYTES_PER_TOKEN * num_tokens // PASSAGE_BYTES
+        return ConcatenatedText([bytes(text[start : start + PASSAGE_BYTES]) for start in starts[:num_passages]])
 
     def make_worker(self, text: Text, index: int) -> Trainer:
         micro_batch = min(self.train_config.batch_size, MAX_MICRO_BATCH)
