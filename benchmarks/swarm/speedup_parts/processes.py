@@ -144,7 +144,7 @@ def _train_processes(root: Path, data: Path) -> RealRun:
 
         settings = [f"--set={name}={value}" for name, value in OVERRIDES.items()]
         run_command("init", aggregator.folder.path, "--preset", MID_PRESET, "--public", "--data", data, *settings)
-        for guest in guests:  # A run on a local file is not audited, and so takes only invited guests.
+        for guest in guests:
             path = guest.folder.path
             run_command("admin invite", aggregator.folder.path, path.name, "--guest", create_key(path))
         return _spend_budget(aggregator, guests)
