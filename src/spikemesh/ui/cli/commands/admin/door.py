@@ -38,9 +38,7 @@ def approve(
     codes: Annotated[
         list[str] | None, typer.Argument(metavar="[CODE]...", help="Codes, or any text that contains some.")
     ] = None,
-    file: Annotated[
-        Path | None, typer.Option(help="A text or a saved web page with codes.", exists=True, dir_okay=False)
-    ] = None,
+    file: Annotated[Path | None, typer.Option(help="A text or a saved web page with codes.")] = None,
     waiting: Annotated[bool, typer.Option("--waiting", help="Approve everybody who waits at your node.")] = False,
     withdraw: Annotated[bool, typer.Option("--withdraw", help="Withdraw these approvals, for good.")] = False,
     force: Annotated[bool, typer.Option("--force", help="With --yes, continue despite signs of a flood.")] = False,
