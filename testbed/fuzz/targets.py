@@ -168,7 +168,7 @@ def check_entries(data: bytes) -> bool:
     """Decode `data` as the entries of an aggregate. Those that a record may have must have no other encoding."""
     if (listed := try_decode(entries.decode_entries, data)) is None:
         return False
-    num_tokens = sum(entry.num_tokens for entry in listed)
+    num_tokens = sum(entry.num_tokens - entry.num_excess_tokens for entry in listed)
     if any(_find_body_problems(replace(seeds.RECORDS[1].body, aggregate=listed, num_tokens=num_tokens))):
         return False
     assert entries.encode_entries(listed) == data
