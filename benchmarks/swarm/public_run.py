@@ -2,7 +2,9 @@
 
 The parts are:
 
-    credit         how much of their work honest guests get credit for, in three kinds of runs (7 minutes)
+    credit         how much of their work honest guests get credit for (a few minutes)
+    credit_pythia  the same while they continue Pythia-14m (ten minutes or more)
+    credit_slow    the same for three fast guests beside twelve slow ones (a few minutes)
     unequal        fast guests alone, and beside twelve that are ten times slower (15 minutes)
     liars          the speedup of 16 guests beside two or four keys that claim 100 times their tokens (10 minutes)
     attacks        the same with each of eleven other attacks (80 minutes)
@@ -25,12 +27,14 @@ from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import Report, run_parts
 from benchmarks.swarm.public_run_parts.attacks import ATTACKS, LIARS, measure_threat
 from benchmarks.swarm.public_run_parts.delay import measure_delay
-from benchmarks.swarm.public_run_parts.honest import measure_credit, measure_unequal
+from benchmarks.swarm.public_run_parts.honest import measure_credit, measure_unequal, measure_unequal_credit
 from benchmarks.swarm.public_run_parts.one_pc import measure_one_pc
 from benchmarks.swarm.public_run_parts.year import measure_year
 
 PARTS: dict[str, Callable[[Report], None]] = {
-    "credit": measure_credit,
+    "credit": partial(measure_credit, "adamw"),
+    "credit_pythia": partial(measure_credit, "transformers"),
+    "credit_slow": measure_unequal_credit,
     "unequal": measure_unequal,
     "liars": partial(measure_threat, LIARS),
     "attacks": partial(measure_threat, ATTACKS),

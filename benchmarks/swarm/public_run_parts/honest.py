@@ -67,7 +67,7 @@ def _make_run(workers: int, rounds: int, steps: int, fragments: int = 8) -> Swar
 
 CASES = {
     "adamw": Case("from random weights to the end", _make_run(8, 60, 8)),
-    "transformers": Case(f"{PRETRAINED_MODEL} continues", _make_run(2, 4, 8), _continue),
+    "transformers": Case(f"{PRETRAINED_MODEL} continues", _make_run(2, 20, 16), _continue),
 }
 
 
@@ -88,16 +88,17 @@ def train_case(case: Case, books: Path) -> dict[str, Any]:
     }
 
 
-def measure_credit(report: Report) -> None:
+def measure_credit(name: str, report: Report) -> None:
+    case = CASES[name]
     lab = Lab(report.arguments.books, report.arguments.rerun, cache="public_run")
-    for name, case in CASES.items():
-        report.begin(name)
-        result = lab.measure(f"credit.{name}", case.run.describe(), partial(train_case, case, report.arguments.books))
-        rounds = f"{result['rounds']:.0f} rounds for a budget of {case.run.setup.rounds}"
-        note = f"{case.description}. {rounds}: {describe_fates(result['fates'])}"
-        report.at_least(f"{name}.credit", result["credit"], "%", target=MIN_CREDIT, note=note)
+    result = lab.measure(f"credit.{name}", case.run.describe(), partial(train_case, case, report.arguments.books))
+    rounds = f"{result['rounds']:.0f} rounds for a budget of {case.run.setup.rounds}"
+    note = f"{case.description}. {rounds}: {describe_fates(result['fates'])}"
+    report.at_least(f"{name}.credit", result["credit"], "%", target=MIN_CREDIT, note=note)
 
-    report.begin("unequal")
+
+def measure_unequal_credit(report: Report) -> None:
+    lab = Lab(report.arguments.books, report.arguments.rerun, cache="public_run")
     result = measure_mixed(lab, NUM_FAST, NUM_SLOW, UNEQUAL_SEEDS[0])
     note = f"{NUM_FAST} fast guests beside {NUM_SLOW} that are ten times slower: {describe_fates(result['fates'])}"
     report.at_least("unequal.credit", result["credit"], "%", target=MIN_CREDIT, note=note)

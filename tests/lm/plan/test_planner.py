@@ -330,7 +330,8 @@ def test_the_plan_of_one_pc_matches_the_simulator() -> None:
     ).aggregator
     assert 200 <= aggregator.num_slots == read_results("public_run.one_pc")["crowd.slots"]
     measured = read_results("public_run.delay")
-    assert 86_400 * aggregator.download_bytes_per_s / 1e9 == pytest.approx(measured["1b_50.download"], rel=0.15)
+    download_gb = measured["1b_50.download"] * (1 - measured.get("1b_50.audits_share", 0))  # Version 3 had audits.
+    assert 86_400 * aggregator.download_bytes_per_s / 1e9 == pytest.approx(download_gb, rel=0.15)
     assert 86_400 * aggregator.upload_bytes_per_s / 1e9 == pytest.approx(measured["1b_50.upload"], rel=0.15)
     assert 86_400 * aggregator.relay_bytes_per_s / 1e9 == pytest.approx(measured["1b_50.relay"], rel=0.15)
 
