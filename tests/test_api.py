@@ -14,7 +14,7 @@ import pytest
 
 import spikemesh
 from spikemesh.diloco.outer import OuterOptimizer
-from spikemesh.lm import train
+from spikemesh.lm import worker_trainer
 from spikemesh.lm.data import BatchStream
 from spikemesh.lm.train import Trainer
 from spikemesh.run.config.node_config import NodeConfig
@@ -34,7 +34,7 @@ def test_one_thread_builds_and_uses_the_trainer(tmp_path: Path, monkeypatch: pyt
     names = {
         Trainer: ["__init__", "compute_loss", "train_step", "state"],
         OuterOptimizer: ["rebase", "compute_update"],
-        train: ["plan_training"],
+        worker_trainer: ["plan_training"],
     }
     threads: dict[str, set[int]] = {}
 
