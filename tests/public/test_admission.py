@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from spikemesh.errors import ModerationError, PeerUnreachable
 from spikemesh.notices import Code, Notice
 from spikemesh.public.aggregator.doorkeeper import MIN_SIGNING_PERIOD_S
+from spikemesh.public.guest.rounds import GuestRounds
 from spikemesh.public.guest.state import Obstacle
 from spikemesh.public.limits import MIN_GRACE_S
 from spikemesh.public.protocol import Submission, send_submission
@@ -50,6 +51,7 @@ from testbed.simulator.guests import (
     SimulatedGuest,
     approve,
     get_aggregator,
+    get_guest,
     get_obstacle,
 )
 from testbed.simulator.memory_transport import MemoryTransport
@@ -181,6 +183,35 @@ async def test_link_admits_its_number_of_pcs_at_all_aggregators(cluster: Cluster
 
     await founder.admin.apply(BanInvite("club"))
     assert not ask(founder, KEYS[1:4], LINK_KEY)
+
+
+@pytest.mark.parametrize("fate", ["is used up", "was withdrawn"])
+async def test_pc_with_a_dead_link_is_told_why_and_where_to_post_its_code(
+    cluster: Cluster, model: QuadraticModel, fate: str
+) -> None:
+    founder = await start_founder(cluster, model)
+    await founder.admin.apply(Steer(Settings(apply_at="https://example.org/t/1")))
+    await founder.admin.apply(AddVoucher(LINK))
+    if fate == "is used up":
+        ask(founder, KEYS[:2], LINK_KEY)
+    else:
+        await founder.admin.apply(BanInvite("club"))
+    await asyncio.sleep(ROUND_S)
+    newcomer = await open_newcomer(cluster, founder)
+    newcomer.voucher = sign_proof(cluster.run_id, newcomer.id, LINK_KEY.private_key)
+    await newcomer.admission.admit_decisions([decision.wire for decision in founder.ledger.roster.signed])
+    notices: list[Notice] = []
+    download = mock.AsyncMock()
+    with mock.patch.object(newcomer.events, "emit", notices.append):
+        joining = asyncio.ensure_future(newcomer.extension.download_when_admitted(download))
+        await asyncio.sleep(ROUND_S)
+    joining.cancel()
+    assert not download.called
+
+    pause = GuestRounds(get_guest(newcomer)).find_wait(mock.Mock()).reason  # That of a PC that has the model.
+    for notice in (notices[0], pause):
+        assert format_code(derive_code(newcomer.id)) in notice.text
+        assert f"Your personal link {fate}. Post this code at https://example.org/t/1" in notice.hint
 
 
 async def test_door_opens_for_a_number_or_a_time(cluster: Cluster, model: QuadraticModel) -> None:

@@ -88,7 +88,7 @@ def test_damaged_message_raises_only_invalid_data(
 
 def test_each_rejection_and_obstacle_has_words() -> None:
     assert REASONS.keys() == set(Rejection)
-    assert OBSTACLES.keys() == set(Obstacle)
+    assert OBSTACLES.keys() == set(Obstacle) - {Obstacle.UNAPPROVED}
 
 
 def test_wire_format_lists_each_rejection() -> None:

@@ -83,9 +83,6 @@ OBSTACLES = {
     "full": Reason(
         "no aggregator has a slot for another guest", "Keep the node running. It applies again in each round."
     ),
-    "unapproved": Reason(
-        "the organizer has not approved this PC", "Send the organizer the code in the row `code` of `spikemesh status`."
-    ),
     "behind": Reason(
         "this node is still downloading the newest aggregates",
         "If this repeats, your connection or the aggregator's is too slow. The run's admin can make the rounds longer.",
@@ -99,7 +96,7 @@ OBSTACLES = {
         "no aggregator uses this guest's updates", "It then trains a few rounds, to see whether they count."
     ),
 }
-"""The words for each `Obstacle`."""
+"""The words for each `Obstacle`, except a missing approval, whose words depend on the node."""
 
 
 def describe_pause(obstacle: str) -> Notice:

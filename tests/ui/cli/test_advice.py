@@ -6,7 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.monitor.event_log import log_event
+from spikemesh.utils.files.lock import folder_lock
 from testbed.volunteers.join import create_fake_run
 from tests.checkpoint.files import f32, write_safetensors
 from tests.ui.cli.conftest import Run
@@ -32,3 +35,11 @@ def test_hugging_face_model_leads_to_transformers(run: Run, tmp_path: Path, weig
     (tmp_path / "config.json").write_text('{"model_type": "gpt2"}')
     err = run("generate", tmp_path)[2]
     assert "spikemesh's own spiking models" in err and "transformers" in err and "spikemesh export" not in err
+
+
+def test_status_says_what_a_new_pc_waits_for(run: Run, node: RunFolder) -> None:
+    log_event(node.path, Notice.warning(Code.WAITING_FOR_INVITE, "its code is 1234", hint="Post it at example.org."))
+    with folder_lock(node.path):
+        assert "its code is 1234. Post it at example.org." in " ".join(run("status", node.path)[2].split())
+        log_event(node.path, Notice.info(Code.DOWNLOADING_INITIAL_WEIGHTS, "downloading"))
+        assert "example.org" not in run("status", node.path)[2]

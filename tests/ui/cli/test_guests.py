@@ -96,7 +96,8 @@ def test_waiting_guest_trains_once_its_code_is_approved(
         assert run("admin", "approve", admin.path, "--file", tmp_path / "thread.txt", "--yes")[0] == 0
         with joining.result(HANG_S) as guest:
             guest.wait(HANG_S)
-    assert code in notice.text and "https://example.org/t/1" in notice.hint and code in waiting_status
+    assert code in notice.text and "https://example.org/t/1" in notice.hint
+    assert code in waiting_status and "https://example.org/t/1" in waiting_status
     assert code in preview and "ada" in preview and "--yes" in refusal
     assert not has_downloaded and guest.statistics().role == "guest" and guest.statistics().num_own_tokens
     assert code in run("admin", "members", admin.path)[1] and code in run("status", guest.path)[1]

@@ -29,8 +29,10 @@ JARGON = re.compile(
     re.IGNORECASE,
 )
 
+UNAPPROVED = Notice.warning(Code.WAITING_FOR_INVITE, "", key="c0ffee", request="Post this code at example.org")
 REASONS = [
-    *(describe_pause(obstacle) for obstacle in Obstacle),
+    UNAPPROVED,
+    *(describe_pause(obstacle) for obstacle in Obstacle if obstacle is not Obstacle.UNAPPROVED),
     *(
         Notice.warning(code, "", next_start="22:00", until="1 May 2030")
         for code in Code
@@ -55,6 +57,11 @@ def test_every_reason_to_pause_has_its_own_plain_sentence(tmp_path: Path) -> Non
     assert not any(activity.is_working or "at the moment" in activity.text for activity in activities)
     for activity in (*activities, *PAUSES.values(), *STEPS_OF_STARTING.values()):
         assert not JARGON.search(re.sub("`.*?`", "", f"{activity.text} {activity.advice}"))
+
+
+def test_a_pause_for_approval_has_the_code_and_its_place(tmp_path: Path) -> None:
+    advice = read_activity(tmp_path, UNAPPROVED).advice
+    assert "at example.org" in advice and format_code(derive_code(bytes.fromhex("c0ffee"))) in advice
 
 
 def test_every_reason_for_unused_tokens_has_plain_words() -> None:

@@ -136,7 +136,8 @@ class Guest:
         """
         node = self.node
         records = node.ledger.records
-        must_apply = not (records.admits_guest(node.id) or node.voucher or records.roster.guest_list.door.is_open)
+        has_voucher = node.voucher is not None and _find_voucher_problem(node) is None
+        must_apply = not (records.admits_guest(node.id) or has_voucher or records.roster.guest_list.door.is_open)
         is_small = node.ledger.genesis.init_bytes <= SMALL_MODEL_BYTES
         if node.role != "guest" or (is_small and not must_apply):
             await download()
@@ -311,7 +312,7 @@ class Guest:
         if now_s >= self._next_reminders_s.get(obstacle, -math.inf):
             self._next_reminders_s[obstacle] = now_s + REMINDER_PERIOD_S
             is_full = obstacle is Obstacle.FULL
-            self.node.events.emit(_describe_wait_for_slot() if is_full else _describe_wait_for_approval(self.node))
+            self.node.events.emit(_describe_wait_for_slot() if is_full else describe_wait_for_approval(self.node))
 
     @property
     def _turn_s(self) -> float:
@@ -481,16 +482,33 @@ def _describe_wait_for_slot() -> Notice:
     return Notice.warning(Code.WAITING_FOR_SLOT, text, hint=hint)
 
 
-def _describe_wait_for_approval(node: Node) -> Notice:
+def describe_wait_for_approval(node: Node) -> Notice:
+    """Return the node's code, and what its user should do with it."""
     roster = node.ledger.roster
     code = format_code(derive_code(node.id))
     apply_at = roster.settings.apply_at
-    text = f"this PC is waiting for the organizer's approval. Its code is {code}"
+    text = f"this PC waits for the organizer's approval. Its code is {code}"
     request = f"Post this code at {apply_at}" if apply_at else "Send the organizer this code"
     if derive_code(node.id) in roster.guest_list.withdrawn:
         text = f"the organizer has withdrawn the approval of this PC, whose code is {code}"
         request = "The approval of this PC was withdrawn. To ask why, send the organizer this code"
     elif node.voucher is not None:
-        request = f"Your link or earlier approval is used up, or the organizer's PC is off. {request}"
-    hint = f"{request} and leave spikemesh running. It downloads nothing yet, and starts by itself once it is approved."
+        # The node's decisions may be older than the last use of its voucher.
+        guess = "Your link or earlier approval is used up, or the organizer's PC is off"
+        request = f"{_find_voucher_problem(node) or guess}. {request}"
+    hint = f"{request} and leave spikemesh running. It starts by itself once it is approved."
     return Notice.warning(Code.WAITING_FOR_INVITE, text, hint=hint, key=node.id.hex(), request=request)
+
+
+def _find_voucher_problem(node: Node) -> str | None:
+    """Say why the node's voucher admits no further PC, if its decisions show that."""
+    guest_list = node.ledger.roster.guest_list
+    voucher = None if node.voucher is None else guest_list.vouchers.get(derive_code(node.voucher.invite))
+    if voucher is None:
+        return None
+    subject = "Your personal link" if voucher.name else "Your earlier approval"
+    if voucher.code in guest_list.withdrawn:
+        return f"{subject} was withdrawn"
+    if guest_list.count_uses(voucher.code) >= voucher.num_pcs:
+        return f"{subject} is used up"
+    return None

@@ -12,7 +12,7 @@ from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.diloco.policy import RoundPolicy, SaveState, Wait
 from spikemesh.diloco.round_length import MAX_LAG
 from spikemesh.public.fragments import split_model
-from spikemesh.public.guest.guest import Guest
+from spikemesh.public.guest.guest import Guest, describe_wait_for_approval
 from spikemesh.public.guest.sending import DelayMeter, FragmentSender
 from spikemesh.public.guest.state import Obstacle, Training, Waiting
 from spikemesh.public.limits import get_max_update_tokens
@@ -82,6 +82,8 @@ class GuestRounds(RoundPolicy):
         """Wait while there is an obstacle, or if one more step would probably not be credited."""
         poll_s = self._guest.round_s / POLLS_PER_ROUND
         state = self._guest.state
+        if state == Waiting(Obstacle.UNAPPROVED):
+            return Wait(describe_wait_for_approval(self._node), poll_s)
         if isinstance(state, Waiting):
             # The cause of unused updates may lie in what they have left in the weights.
             return Wait(describe_pause(state.obstacle), poll_s, discards_changes=state.obstacle is Obstacle.UNUSED)

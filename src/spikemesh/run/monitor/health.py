@@ -99,7 +99,7 @@ def diagnose(
         )
     pause = None if worker is None else worker.pause_reason
     # The cause of this pause is a problem too, which would hide it.
-    if pause is not None and pause.code is Code.PAUSED_FOR_AGGREGATOR:
+    if pause is not None and pause.code in (Code.PAUSED_FOR_AGGREGATOR, Code.WAITING_FOR_INVITE):
         return pause
     for problem in _iter_own_problems(stats, is_running=True):
         if problem.level in ("warning", "error"):

@@ -87,7 +87,6 @@ OBSTACLES = {
     "unreachable": NO_ORGANIZER,
     "other version": OTHER_VERSION,
     "full": NO_SLOT,
-    "unapproved": NO_APPROVAL,
     "behind": Activity("Your PC is downloading the others' latest work, before it trains on.", BY_ITSELF),
     "undelivered": Activity("Your PC is sending its latest work to the organizer, before it trains on.", BY_ITSELF),
     "unused": Activity(
@@ -191,7 +190,7 @@ def describe_activity(
     if worker is None:
         return STARTING
     if worker.pause_reason is not None and worker.pause_reason.code is not Code.PAUSED_ON_REQUEST:
-        return _describe_pause(worker.pause_reason, stats.id)
+        return _describe_pause(worker.pause_reason)
     if worker.state != "training":
         return STARTING
     if health.code is Code.UPDATES_NOT_USED:
@@ -232,9 +231,11 @@ def describe_start(code: Code, key: str, request: str = "") -> Activity:
     return STEPS_OF_STARTING[code].fill_in({"code": format_key_code(key), "request": request or SEND_CODE})
 
 
-def _describe_pause(reason: Notice, key: str = "") -> Activity:
+def _describe_pause(reason: Notice) -> Activity:
+    if reason.code is Code.WAITING_FOR_INVITE:
+        return describe_start(reason.code, reason.fields["key"], reason.fields["request"])
     if reason.code is Code.PAUSED_FOR_AGGREGATOR:
-        return OBSTACLES[reason.fields["obstacle"]].fill_in({"code": format_key_code(key), "request": SEND_CODE})
+        return OBSTACLES[reason.fields["obstacle"]]
     activity = PAUSES.get(reason.code, Activity("Your PC is not training at the moment.", "The details below say why."))
     return activity.fill_in(reason.fields)
 

@@ -17,7 +17,9 @@ from typing import Annotated
 import msgspec
 
 from spikemesh.errors import TicketError
+from spikemesh.notices import Code, Notice
 from spikemesh.run.default_folder import find_default_folder
+from spikemesh.run.monitor.event_log import read_events
 from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_notices, format_age
 from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, TokenSum
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics, read_statistics
@@ -81,9 +83,11 @@ def status(
 
         run = RunFolder.open_existing(folder)  # Raises a better error than those below if this is not a run's folder.
         if is_running:
-            hint = "It may be waiting for a slot or for approval, which its terminal shows."
+            hint = "Its terminal shows what it is doing."
             if rest := find_rest(run):
                 hint = f"Its download is paused: {rest}"
+            elif wait := _find_wait(folder):
+                raise TicketError(f"the node in {folder} has no status yet, because {wait.text}.", hint=wait.hint)
             if identity := load_identity(run):
                 hint += f" Its code is {format_code(derive_code(identity.id))}."
             raise TicketError(f"the node in {folder} has no status yet, because it does not have the model.", hint=hint)
@@ -106,6 +110,17 @@ def status(
         print(name.ljust(NAME_COLUMNS) + next_line.join(lines))
     for name, line in build_restore_rows(folder, points):  # These are not wrapped, so that paths can be copied.
         print(name.ljust(NAME_COLUMNS) + escape_name(line))
+
+
+def _find_wait(folder: Path) -> Notice | None:
+    """Return the event that says why a new node does not download the model yet."""
+    wait = None
+    for event in read_events(folder):
+        if event.code in (Code.WAITING_FOR_INVITE, Code.WAITING_FOR_SLOT):
+            wait = event
+        elif event.code is Code.DOWNLOADING_INITIAL_WEIGHTS:
+            wait = None
+    return wait
 
 
 def _wrap(text: str, columns: int) -> list[str]:
