@@ -14,13 +14,16 @@ events that repeat too often.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Sequence
 from enum import StrEnum, auto
+from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 
 from spikemesh.errors import join_sentences
+from spikemesh.utils.units import quote_path
 
 Level = Literal["debug", "info", "warning", "error"]
 
@@ -263,6 +266,7 @@ class Notice(msgspec.Struct, frozen=True):
         level: How much it matters, as in `logging`. The command line hides "debug" notices unless it prints JSON.
         text: What has happened or what is wrong.
         hint: What the user can do about it, if anything. It may name commands, which are in backticks, and flags.
+            `FOLDER` stands for the folder of this node, and `with_folder` fills that in.
         fields: The facts in the text, as values that JSON can hold. For example, "peer" is a public key in hex.
         count: How many events this one stands for, including earlier ones that the rate limit has dropped.
     """
@@ -301,8 +305,17 @@ class Notice(msgspec.Struct, frozen=True):
         """The code and the subject. The rate limit counts per topic, and a condition is new if its topic is."""
         return self.code, *(self.fields.get(name) for name in SUBJECT_FIELDS)
 
+    def with_folder(self, folder: Path) -> Notice:
+        """Return the notice with commands that the owner of the node in `folder` can paste."""
+        return msgspec.structs.replace(self, hint=fill_in_folder(self.hint, folder))
+
     def __str__(self) -> str:
         return join_sentences(self.text, self.hint)
+
+
+def fill_in_folder(hint: str, folder: Path) -> str:
+    """Replace the argument `FOLDER` in a hint with the path, quoted for the shell. Never publish the result."""
+    return re.sub(r"(?<= )FOLDER\b", lambda _: _escape(quote_path(folder)), hint)
 
 
 def log_notice(notice: Notice) -> None:

@@ -65,7 +65,7 @@ class TrainingLimits:
             gpu = make_meter(self._device)
         if gpu is not None and gpu.measure_total() is None:
             text = "this card's driver does not tell its load, so training cannot yield to a game by itself"
-            hint = "Run `spikemesh pause` before you play."
+            hint = "Run `spikemesh pause FOLDER` before you play."
             self._sharing.options.emit(Notice.warning(Code.GPU_NOT_MEASURED, text, hint=hint))
         cpu = CpuMeter(self._root_pid) if config.only_idle else None
         return IdleDetector(cpu, gpu) if cpu or gpu else None

@@ -74,7 +74,7 @@ def describe_new_dataset(genesis: Genesis, config: NodeConfig, request: DatasetR
         notices.append(Notice.warning(Code.DATASET_NEEDS_PERMISSION, text, hint="Start them again with it."))
     if read_run_dataset(genesis).source is None:
         text = "workers that have brought their own text keep it, and this run has required that so far"
-        hint = "To follow, each of them must run `spikemesh config FOLDER --unset data`, and start again."
+        hint = "To follow, each of them must run `spikemesh config THEIR_FOLDER --unset data`, and start again."
         notices.append(Notice.warning(Code.OWN_DATA_KEPT, text, hint=hint))
     if genesis.is_public and (config.data or config.eval_data):
         text = "this node keeps its own text. It may reject honest work, unless that text resembles the new dataset"

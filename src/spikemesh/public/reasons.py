@@ -68,7 +68,8 @@ REASONS = {
         "The log has the cause, such as a failed self-check or a cut of the learning rate.",
     ),
     "not saved": Reason(
-        "this node's training has ended before it could save it", "Stop the node with Ctrl-C or `spikemesh stop`."
+        "this node's training has ended before it could save it",
+        "Stop the node with Ctrl-C or `spikemesh stop FOLDER`.",
     ),
 }
 """The words for each `Rejection`."""

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.event_log import log_event
+from spikemesh.run.monitor.statistics import write_statistics
+from spikemesh.ui.cli.render.node import print_events
+from spikemesh.ui.dashboard import write_report
+from spikemesh.ui.dashboard.state import StateReader
 from spikemesh.utils.files.lock import folder_lock
+from spikemesh.utils.units import quote_path
 from testbed.volunteers.join import create_fake_run
 from tests.checkpoint.files import f32, write_safetensors
 from tests.ui.cli.conftest import Run
+from tests.ui.demo.statistics import make_statistics
 
 
 @pytest.fixture
@@ -43,3 +51,23 @@ def test_status_says_what_a_new_pc_waits_for(run: Run, node: RunFolder) -> None:
         assert "its code is 1234. Post it at example.org." in " ".join(run("status", node.path)[2].split())
         log_event(node.path, Notice.info(Code.DOWNLOADING_INITIAL_WEIGHTS, "downloading"))
         assert "example.org" not in run("status", node.path)[2]
+
+
+def test_notices_name_the_nodes_folder_unless_they_are_shared(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    node = create_fake_run(tmp_path / "canary run")
+    notice = Notice.warning(Code.GUEST_WORK_UNUSED, "work is unused", hint="Run `spikemesh status FOLDER`.")
+    hint = f"Run `spikemesh status {quote_path(node.path)}`."
+    stats = make_statistics()
+    write_statistics(node.path, replace(stats, worker=replace(stats.worker, notices=(notice,)), time_s=time.time()))
+    log_event(node.path, notice)
+
+    with print_events(node, json_lines=False) as show:
+        show(notice)
+    assert hint in capfd.readouterr().out
+    with folder_lock(node.path):
+        state = StateReader(node.path).read()
+        write_report(node.path, tmp_path / "report.html", with_sample=False)
+    assert state["node"].health.hint == state["events"][0].hint == hint
+    assert "canary" not in (tmp_path / "report.html").read_text("utf-8")

@@ -27,6 +27,7 @@ from spikemesh.run.monitor.statistics import SettingsChange, ValidationPoint, wr
 from spikemesh.ui.dashboard import serve_dashboard, write_report
 from spikemesh.ui.demo.processes import LocalSwarm
 from spikemesh.utils.files.lock import folder_lock
+from spikemesh.utils.units import quote_path
 from testbed.network.lab import PUBLIC_PORT, Lab, both_ways
 from testbed.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_until_equal
 from tests.diloco.attached.support import Loop
@@ -159,7 +160,7 @@ def test_page_shows_the_sealers_and_warns_without_hiding_the_activity(page: Page
         report(num_unanswered=0, findings=(), wrong_sum_signer="")
         expect(page.locator("#summary")).to_contain_text("This node is training")
         expect(get_fact(page, "Spike rate")).to_have_text("0.0930")
-        expect(warnings.locator("code")).to_have_text(["spikemesh admin sealer FOLDER KEY"])
+        expect(warnings.locator("code")).to_have_text([f"spikemesh admin sealer {quote_path(tmp_path)} KEY"])
 
 
 def test_guest_sees_its_credit_and_aggregator_its_rounds(page: Page, finished_run: Path, tmp_path: Path) -> None:

@@ -23,6 +23,7 @@ from spikemesh.ui.dashboard import access, serve_dashboard
 from spikemesh.ui.dashboard.access import SECRET_HEADER, make_control_link
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.system.browser import is_other_users_connection
+from spikemesh.utils.units import quote_path
 from testbed import hang
 from testbed.machine import skip_unsupported
 from tests.ui.dashboard.test_server import OPENER, TOKEN
@@ -176,3 +177,8 @@ def test_a_connection_that_was_closed_has_no_owner() -> None:
             ends = client.getsockname(), server.getsockname()
             assert not is_other_users_connection(*ends)
         assert is_other_users_connection(*ends)
+
+
+def test_locked_page_names_the_command_that_unlocks_it(tmp_path: Path) -> None:
+    with serve_dashboard(tmp_path / "my run", "127.0.0.1:0") as url:
+        assert f"`spikemesh dashboard {quote_path(tmp_path / 'my run')}`" in post(url + "unlock", b"", {})[1]

@@ -361,7 +361,7 @@ def _describe_short_step(length: float) -> Notice:
     hint = (
         "No update stood out from the others. If this repeats, the admin should lower the learning rate "
         "(`spikemesh admin steer FOLDER --lr RATE`). This aggregator's text (--eval-data) may also not resemble the "
-        "dataset, or all of its guests may be hostile (`spikemesh admin members`)."
+        "dataset, or all of its guests may be hostile (`spikemesh admin members FOLDER`)."
     )
     return Notice.warning(Code.STEP_SHORTENED, text, hint=hint, length=length)
 

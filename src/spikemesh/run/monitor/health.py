@@ -366,7 +366,7 @@ def _describe_finding(found: UnmetDecision, title: SealerTitle) -> Notice:
                 f"the admin has signed a {found.kind}, but its model has not reached this node. Training done until it "
                 "arrives may be discarded"
             )
-            hint = "The admin should deliver it with `spikemesh admin sync FOLDER`, from the folder that has signed it."
+            hint = "The admin should deliver it with `spikemesh admin sync ITS_FOLDER`, on the node that signed it."
         case "removal_lost":
             code = Code.REMOVAL_LOST
             text = f"the admin's {found.kind} has lost to a rival decision, so the update {update} counts again"

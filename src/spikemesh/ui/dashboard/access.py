@@ -21,6 +21,7 @@ from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.browser import is_other_users_connection
 from spikemesh.utils.system.files import read_file
 from spikemesh.utils.system.folders import get_config_folder
+from spikemesh.utils.units import quote_path
 
 SECRET_HEADER = "x-spikemesh-secret"
 SECRET_BYTES = 24
@@ -79,22 +80,23 @@ def refuse_reading(request: Request, token: str | None) -> Response | None:
     )
 
 
-def refuse_control(request: Request) -> Response | None:
+def refuse_control(request: Request, folder: Path) -> Response | None:
     """Return the error response for a request that may read but must change nothing, or None if it is the user's."""
     own_origin = f"http://{request.headers.get('host')}"
     if request.headers.get("origin", own_origin) != own_origin:
         return PlainTextResponse("Other web pages cannot use these controls.", 403)
 
+    path = quote_path(folder)
     secret = _read_secret()
     given = request.headers.get(SECRET_HEADER, "")
     if secret is None or not hmac.compare_digest(given.encode(), secret.encode()):
-        return PlainTextResponse("The controls are locked. To unlock them, run `spikemesh dashboard`.", 403)
+        return PlainTextResponse(f"The controls are locked. To unlock them, run `spikemesh dashboard {path}`.", 403)
 
     # On Linux, the secret is no proof: every user can read the link in the browser's command line.
     if is_other_users_connection(request.scope["client"], request.scope["server"]):
         return PlainTextResponse(
-            "Only the user who has started this dashboard can use its controls. `spikemesh pause` and "
-            "`spikemesh config` do the same in a terminal.",
+            f"Only the user who has started this dashboard can use its controls. `spikemesh pause {path}` and "
+            f"`spikemesh config {path}` do the same in a terminal.",
             403,
         )
     return None

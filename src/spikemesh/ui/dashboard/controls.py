@@ -57,7 +57,7 @@ def list_control_routes(folder: Path) -> list[Route]:
     answering = contextlib.ExitStack()  # It holds the latest answer.
 
     async def check_secret(request: Request) -> Response:
-        return refuse_control(request) or Response(status_code=204)
+        return refuse_control(request, folder) or Response(status_code=204)
 
     def set_pause(body: bytes) -> Response:
         request = msgspec.json.decode(body, type=PauseRequest)
@@ -111,7 +111,7 @@ def _guard(
     """Check who asks, and answer errors. An admin's command may get a long text, and waits for the node."""
 
     async def respond(request: Request) -> Response:
-        if refusal := refuse_control(request):
+        if refusal := refuse_control(request, run.path):
             return refusal
         body = b""
         async for part in request.stream():

@@ -27,7 +27,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 
 from spikemesh.errors import StoreError
-from spikemesh.notices import Code, Level, Notice
+from spikemesh.notices import Code, Level, Notice, fill_in_folder
 from spikemesh.run.config.limits import LIMITS, select_limits
 from spikemesh.run.config.node_config import FILE_NAME as CONFIG
 from spikemesh.run.config.node_config import NodeConfig, read_node_config
@@ -54,7 +54,7 @@ from spikemesh.ui.dashboard.volunteer import (
 from spikemesh.ui.display.formatting import sanitize_line, sanitize_text
 from spikemesh.utils.files.lock import is_locked
 from spikemesh.utils.system.files import open_reader
-from spikemesh.utils.units import ID_DIGITS, UNKNOWN_LOSS_UNIT, LossUnit
+from spikemesh.utils.units import ID_DIGITS, UNKNOWN_LOSS_UNIT, LossUnit, quote_path
 
 Value = TypeVar("Value")
 State = dict[str, Any]
@@ -135,6 +135,8 @@ class VolunteerSection(msgspec.Struct, frozen=True, kw_only=True):
     """What a volunteer sees first."""
 
     activity: Activity
+    folder: str
+    """The node's folder, quoted for the commands that the page suggests."""
     notices: tuple[Notice, ...]
     """What needs the attention of somebody who looks after the run. A volunteer finds these in the details."""
     credit: Credit
@@ -203,8 +205,8 @@ class StateReader:
             health = find_rest(RunFolder(self.folder)) or health
         sections["volunteer"] = self._describe_volunteer(stats, health, sections["events"], is_running=is_running)
         if stats is None:
-            return {"node": NodeSection(health=_prepare_notice(health), is_running=is_running), **sections}
-        return {"node": _describe_node(stats, health, is_running=is_running), **sections}
+            return {"node": NodeSection(health=_prepare_notice(health, self.folder), is_running=is_running), **sections}
+        return {"node": _describe_node(stats, health, self.folder, is_running=is_running), **sections}
 
     def _describe_volunteer(
         self, stats: NodeStatistics | None, health: Notice, events: list[LoggedEvent], *, is_running: bool
@@ -228,7 +230,8 @@ class StateReader:
         saved_members, _ = self._read_cached(members.FILE_NAME, _read_member_list)
         return VolunteerSection(
             activity=msgspec.structs.replace(activity, advice=_clean_message(activity.advice)),
-            notices=tuple(map(_prepare_notice, notices)),
+            folder=sanitize_text(quote_path(self.folder)),
+            notices=tuple(_prepare_notice(notice, self.folder) for notice in notices),
             tokens=None if stats is None else describe_tokens(stats),
             credit=measure_credit(saved_members.members, "" if stats is None else stats.id),
             is_paused=pause is not None,
@@ -250,10 +253,10 @@ class StateReader:
         return content
 
 
-def _prepare_notice(notice: Notice) -> Notice:
+def _prepare_notice(notice: Notice, folder: Path) -> Notice:
     """Make the text a sentence, and leave out the fields, which may hold paths and are not shown."""
     sentence = _clean_message(f"{notice.text[:1].upper()}{notice.text[1:]}.")
-    return Notice(notice.code, notice.level, sentence, _clean_message(notice.hint))
+    return Notice(notice.code, notice.level, sentence, _clean_hint(notice.hint, folder))
 
 
 def find_changes(old: State, new: State) -> State:
@@ -266,7 +269,7 @@ def find_changes(old: State, new: State) -> State:
     return changes
 
 
-def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -> NodeSection:
+def _describe_node(stats: NodeStatistics, health: Notice, folder: Path, *, is_running: bool) -> NodeSection:
     worker = stats.worker
     is_training = is_running and worker is not None and worker.state == "training"
     training = worker if is_training else None
@@ -287,9 +290,9 @@ def _describe_node(stats: NodeStatistics, health: Notice, *, is_running: bool) -
     del numbers["time_s"]  # It always changes, so an idle node's section would be sent again and again.
 
     return NodeSection(
-        health=_prepare_notice(health),
+        health=_prepare_notice(health, folder),
         color=color,
-        warnings=tuple(map(_prepare_notice, warnings)),
+        warnings=tuple(_prepare_notice(warning, folder) for warning in warnings),
         sealers=tuple(sealers),
         sealers_heading=stats.sealer_title.plural.capitalize(),
         is_running=is_running,
@@ -365,7 +368,7 @@ def _read_events(path: Path) -> list[LoggedEvent]:
         if event.level != "debug" and event.event not in HIDDEN_EVENTS
     ]
     return [
-        msgspec.structs.replace(event, message=_clean_message(event.message), hint=_clean_message(event.hint))
+        msgspec.structs.replace(event, message=_clean_message(event.message), hint=_clean_hint(event.hint, path.parent))
         for event in reversed(events[-MAX_EVENTS:])
     ]
 
@@ -375,6 +378,10 @@ def _read_tail(path: Path, num_bytes: int) -> bytes:
         file.seek(max(0, file.seek(0, os.SEEK_END) - num_bytes))
         return file.read(num_bytes)
     return b""
+
+
+def _clean_hint(hint: str, folder: Path) -> str:
+    return fill_in_folder(_clean_message(hint), folder)  # In this order, a long path does not cut a command short.
 
 
 def _clean_message(text: str) -> str:

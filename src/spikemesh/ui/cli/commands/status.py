@@ -163,7 +163,7 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     if stats.aggregator is not None:
         yield from _build_aggregator_rows(stats.aggregator)
     for notice in find_notices(stats, is_running=is_running):
-        yield notice.level, re.sub(r"(?<= )FOLDER\b", lambda _: quote_path(folder), str(notice))
+        yield notice.level, str(notice.with_folder(folder))
     yield from _build_resource_rows(stats)
     yield from _build_validation_rows(stats)
     yield from _build_training_rows(folder, stats, is_running=is_running)
@@ -318,7 +318,7 @@ def _build_training_rows(folder: Path, stats: NodeStatistics, *, is_running: boo
     if request is not None:  # The user's `spikemesh pause` is saved in a file, so it outlasts a stop of the node.
         yield "paused", str(request.describe(folder, now_s))
     elif is_running and worker is not None and worker.pause_reason is not None:  # For example, `--hours`.
-        yield "paused", str(worker.pause_reason)
+        yield "paused", str(worker.pause_reason.with_folder(folder))
     has_loss_curve = stats.dataset is not None and stats.dataset.loss_curve_nats
     if worker is not None:
         yield "training", _describe_training(worker, stats.loss_unit, is_running=is_running)

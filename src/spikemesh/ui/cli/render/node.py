@@ -140,6 +140,6 @@ def describe_ticket(folder: RunFolder) -> str:
 
 
 def _format_event(event: Notice, folder: RunFolder) -> str:
-    text = escape_lines(str(event))
+    text = escape_lines(str(event.with_folder(folder.path)))
     has_ticket = event.code == Code.NODE_STARTED and not folder.is_recovering
     return f"{text}\n{describe_ticket(folder)}" if has_ticket else text

@@ -267,7 +267,7 @@ function showModel() {
     return setText("model-note", note);
   }
   if (!model.has_code) {
-    return setText("model-note", "This machine lacks the code of this model. For details: spikemesh generate FOLDER");
+    return setText("model-note", `This machine lacks the code of this model. For details: ${formatCommand("generate")}`);
   }
   const hasSpikes = model.layers.length > 0;
   const legend = hasSpikes ? " In a raster, rows are neurons and columns are tokens of the text." : "";

@@ -57,12 +57,17 @@ function showLock() {
   for (const control of document.getElementsByClassName("control")) control.disabled = isLocked || !controls.isConnected;
 }
 
+/** Return a command for this node. A report does not know the folder. */
+function formatCommand(name) {
+  return `spikemesh ${name} ${state.volunteer?.folder ?? "FOLDER"}`;
+}
+
 /** `spikemesh join` serves the page, so the usual cause is that it has ended. */
 function showLostContact() {
   controls.isConnected = false;
   byId("now").style.setProperty("--level", "var(--idle)");
   setText("activity", "spikemesh does not answer, so your PC is probably not helping.");
-  setAdvice("advice", "If you have stopped it, run `spikemesh join` to go on. This page then continues by itself.");
+  setAdvice("advice", `If you have stopped it, run \`${formatCommand("join")}\` to go on. This page then continues by itself.`);
   showLock();
 }
 

@@ -81,7 +81,7 @@ def check_health(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
     if role_pause is not None and (statistics.role == "banned" or run.read_config().train):
         yield note("membership", role_pause.text, role_pause.hint)
     for notice in find_notices(statistics, is_running=run.is_running):
-        yield note("health", notice.text, notice.hint)
+        yield note("health", notice.text, notice.with_folder(run.path).hint)
 
 
 def check_store(run: RunFolder, genesis: Genesis) -> Iterator[Finding]:
