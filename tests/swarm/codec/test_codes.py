@@ -25,8 +25,22 @@ def test_every_code_of_a_thread_is_found_once(dash: str, post: str) -> None:
 def test_typos_are_reported_and_other_ids_are_not() -> None:
     code = format_code(CODES[0])
     typo = code[:-1] + ("A" if code[-1] != "A" else "B")
-    found = find_codes(f"{typo}, 123e4567-e89b-12d3-a456-426614174000, X{code}")
+    found = find_codes(f"{typo}, 123e4567-e89b-12d3-a456-426614174000, XY{code}")
     assert found == ((), (typo,), 0)
+
+
+def test_code_with_a_character_too_few_or_too_many_is_reported() -> None:
+    code = "7K2M-9QRT-4WX5-8HJP"
+    for index in range(len(code)):
+        for typo in (code[:index] + code[index + 1 :], f"{code[:index]}Z{code[index:]}"):
+            assert find_codes(f"Mine - {typo.lower()}, thanks") == ((), (typo,), 0)
+
+
+@pytest.mark.parametrize(
+    "text", ["well-done-good-work", "VERY-WELL-DONE-ALL", "text-gray-500-dark", "2024-2025-2026-2027"]
+)
+def test_words_and_numbers_are_no_mistyped_codes(text: str) -> None:
+    assert not find_codes(text).mistyped
 
 
 def test_codes_of_one_post_are_counted() -> None:

@@ -71,3 +71,8 @@ def test_notices_name_the_nodes_folder_unless_they_are_shared(
         write_report(node.path, tmp_path / "report.html", with_sample=False)
     assert state["node"].health.hint == state["events"][0].hint == hint
     assert "canary" not in (tmp_path / "report.html").read_text("utf-8")
+
+
+def test_mistyped_code_fails_with_a_next_step(run: Run, node: RunFolder) -> None:
+    code, _, err = run("admin", "approve", node.path, "A9W7-KBVT-B11N-FPNE")
+    assert code != 0 and "copy it again" in " ".join(err.split())

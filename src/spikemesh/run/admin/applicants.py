@@ -94,7 +94,8 @@ def review_codes(found: FoundCodes, waiting: WaitingList, guest_list: GuestList)
     if withdrawn:
         skipped.append(f"{format_count(len(withdrawn), 'code')} that you have banned or withdrawn")
     if found.mistyped:
-        skipped.append(f"{format_count(len(found.mistyped), 'mistyped code')}: {', '.join(found.mistyped[:10])}")
+        listed = ", ".join(found.mistyped[:10])
+        skipped.append(f"{format_count(len(found.mistyped), 'mistyped code')}: {listed} (ask for a new copy)")
     return Applications(applicants=applicants, flood_signs=tuple(signs), skipped=tuple(skipped))
 
 

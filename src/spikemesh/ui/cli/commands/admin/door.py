@@ -14,6 +14,7 @@ from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.admin.applicants import Applications
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
+from spikemesh.swarm.codec.codes import find_codes
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.options import FOLDER_ARGUMENT, YES_OPTION
 from spikemesh.ui.cli.render.moderation import (
@@ -74,8 +75,8 @@ def approve(
     preview = run.applications(text)
     _print_preview(preview)
     if not preview.applicants:
-        if text is not None and not preview.skipped:
-            raise ModerationError("found no code.", hint="A code has four groups of four letters and digits.")
+        if text is not None:
+            _require_code(text)
         return
     if yes and preview.flood_signs and not force:
         hint = "Approve only the codes of people whom you know, or confirm on a terminal, or pass --force."
@@ -85,6 +86,16 @@ def approve(
         print_outcome(run.approve(preview.codes), folder)
     else:
         print("nothing was changed")
+
+
+def _require_code(text: str) -> None:
+    found = find_codes(text)
+    if found.codes:
+        return
+    if found.mistyped:
+        hint = "Ask its owner to copy it again. `spikemesh status` shows it on their PC."
+        raise ModerationError(f"the code {found.mistyped[0]} is mistyped.", hint=hint)
+    raise ModerationError("found no code.", hint="A code has four groups of four letters and digits.")
 
 
 def _read_text(codes: list[str], file: Path | None) -> str:
