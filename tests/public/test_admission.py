@@ -162,6 +162,14 @@ async def test_newcomer_is_approved_by_its_code_during_a_flood(
     assert not door.num_applicants
 
 
+async def test_all_who_wait_have_a_time_but_a_start_is_no_flood(cluster: Cluster, model: QuadraticModel) -> None:
+    founder = await start_founder(cluster, model)
+    ask(founder, KEYS[:20])
+    preview = review_waiting(get_aggregator(founder).queue.door.list_applicants())
+    assert [applicant.since_s for applicant in preview.applicants] == 20 * [cluster.clock.time_s()]
+    assert not preview.flood_signs
+
+
 async def test_link_admits_its_number_of_pcs_at_all_aggregators(cluster: Cluster, model: QuadraticModel) -> None:
     founder = await start_founder(cluster, model)
     second = await cluster.start(1, founder, screening=model.screening)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from pathlib import Path
 
@@ -76,3 +77,9 @@ def test_notices_name_the_nodes_folder_unless_they_are_shared(
 def test_mistyped_code_fails_with_a_next_step(run: Run, node: RunFolder) -> None:
     code, _, err = run("admin", "approve", node.path, "A9W7-KBVT-B11N-FPNE")
     assert code != 0 and "copy it again" in " ".join(err.split())
+
+
+def test_preview_marks_codes_that_no_waiting_pc_has_shown(run: Run, node: RunFolder, tmp_path: Path) -> None:
+    (tmp_path / "thread.txt").write_text("VFSE-73AG-K6ZR-JTQG")
+    out = run("admin", "approve", node.path, "--file", tmp_path / "thread.txt")[1]
+    assert re.search("JTQG +not seen", out) and "no waiting PC has shown 1 code" in out

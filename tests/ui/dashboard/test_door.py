@@ -49,6 +49,8 @@ def test_organizer_pastes_a_thread_and_the_volunteer_starts(page: Page, tmp_path
         page.get_by_role("button", name="Preview").click()
         expect(page.locator("#flood")).to_contain_text("30 codes follow each other")
         expect(page.get_by_role("button", name="Approve 31 PCs anyway")).to_be_visible()
+        expect(page.locator("#door-note")).to_contain_text("No waiting PC has shown 30 of these codes")
+        expect(page.locator("#applicants li").nth(1)).to_contain_text("not seen")
         check_accessibility(page)
 
         page.get_by_label("Paste their codes").fill(post)

@@ -34,7 +34,7 @@ class Doorkeeper:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._start_s = node.clock.monotonic_s()
+        self._start_time_s = node.clock.time_s()
         self._unsigned: dict[bytes, Approval] = {}  # By key. These keys are admitted already.
         self._has_unsigned = asyncio.Event()
         self._owners: dict[bytes, bytes] = {}  # The first key that has used each approval, by code.
@@ -138,6 +138,7 @@ class Doorkeeper:
         return WaitingList(
             applicants=tuple(applicant for key, applicant in self._applicants.items() if not self.is_admitted(key)),
             has_overflowed=overflow_s is not None and self._node.clock.monotonic_s() < overflow_s + MIN_GRACE_S,
+            backlog_until_s=self._start_time_s + MIN_GRACE_S,
         )
 
     def _note_applicant(self, key: bytes, name: str) -> None:
@@ -147,8 +148,7 @@ class Doorkeeper:
             if len(self._applicants) >= MAX_APPLICANTS:  # A flood must not displace those who came before it.
                 self._overflow_s = now_s
                 return
-            # All who have waited for this node to start ask at once, which is no sign of a flood.
-            since_s = self._node.clock.time_s() if now_s > self._start_s + MIN_GRACE_S else None
+            since_s = self._node.clock.time_s()
             self._applicants[key] = Applicant(code=format_code(derive_code(key)), name=name, since_s=since_s)
         self._heard_s.pop(key, None)
         self._heard_s[key] = now_s

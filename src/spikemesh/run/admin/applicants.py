@@ -29,7 +29,7 @@ class Applicant(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         code: Its code, such as `VFSE-73AG-K6ZR-JTQG`.
         name: The name that it has chosen itself, which proves nothing. It is "" if the PC is not on the waiting list.
-        since_s: The Unix time at which it has applied, if that is known.
+        since_s: The Unix time at which it came on the waiting list. It is None if the PC is not on that list.
     """
 
     code: str
@@ -38,10 +38,17 @@ class Applicant(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WaitingList(msgspec.Struct, frozen=True, kw_only=True):
-    """The keys that wait at an aggregator, and whether there are more than it can list."""
+    """The keys that wait at an aggregator.
+
+    Attributes:
+        has_overflowed: Whether there are more than it can list.
+        backlog_until_s: Until this Unix time, all who have waited for the aggregator to start apply at once. That is
+            no sign of a flood.
+    """
 
     applicants: tuple[Applicant, ...] = ()
     has_overflowed: bool = False
+    backlog_until_s: float = 0.0
 
 
 class Applications(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,7 +77,7 @@ def format_key_code(key: str) -> str:
 def review_waiting(waiting: WaitingList) -> Applications:
     """Return the preview of approving everybody who waits."""
     applicants = _clean_names(waiting.applicants)
-    signs = list(_iter_flood_signs(applicants))
+    signs = list(_iter_flood_signs(applicants, waiting.backlog_until_s))
     if waiting.has_overflowed:
         signs.insert(0, "more PCs are waiting than your node can list")
     return Applications(applicants=applicants, flood_signs=tuple(signs))
@@ -85,7 +92,7 @@ def review_codes(found: FoundCodes, waiting: WaitingList, guest_list: GuestList)
     by_code = {applicant.code: applicant for applicant in waiting.applicants}
     applicants = _clean_names([by_code.get(code, Applicant(code=code)) for code in new_codes])
 
-    signs = list(_iter_flood_signs(applicants))
+    signs = list(_iter_flood_signs(applicants, waiting.backlog_until_s))
     if min(found.max_adjacent, len(applicants)) >= FLOOD_SIMILAR:
         signs.append(f"{found.max_adjacent:,} codes follow each other, as if they were in one post")
     skipped = []
@@ -103,7 +110,7 @@ def _clean_names(applicants: Sequence[Applicant]) -> tuple[Applicant, ...]:
     return tuple(msgspec.structs.replace(applicant, name=clean_name(applicant.name)) for applicant in applicants)
 
 
-def _iter_flood_signs(applicants: Sequence[Applicant]) -> Iterator[str]:
+def _iter_flood_signs(applicants: Sequence[Applicant], backlog_until_s: float) -> Iterator[str]:
     """Yield what suggests a flood. A patient attacker can avoid all of it, except the total."""
     if len(applicants) >= FLOOD_CODES:
         yield f"{len(applicants):,} PCs are more than most runs have"
@@ -111,7 +118,7 @@ def _iter_flood_signs(applicants: Sequence[Applicant]) -> Iterator[str]:
     for stem, count in stems.most_common(3):
         if count >= FLOOD_SIMILAR:
             yield f"{count:,} PCs have a name like {stem or '123'}"
-    times_s = sorted(applicant.since_s for applicant in applicants if applicant.since_s is not None)
+    times_s = sorted(each.since_s for each in applicants if each.since_s is not None and each.since_s > backlog_until_s)
     burst = max((bisect_right(times_s, time_s + BURST_S) - index for index, time_s in enumerate(times_s)), default=0)
     if burst >= FLOOD_SIMILAR:
         yield f"{burst:,} PCs have applied within one minute"

@@ -10,10 +10,15 @@ async function previewApproval(text) {
     const { applicants, flood_signs: signs, skipped } = await (await post("applications", { text })).json();
     const notes = skipped.map((phrase) => `Skipping ${phrase}.`);
     if (!applicants.length) notes.push(text === null ? "Nobody is waiting." : "There is no new code in this text.");
+    const numUnseen = applicants.filter((applicant) => applicant.since_s === null).length;
+    if (numUnseen) {
+      notes.push(`No waiting PC has shown ${whole.format(numUnseen)} of these codes. An approval also works for a PC that comes later.`);
+    }
     showNote("door-note", notes.join(" "));
 
-    const rows = applicants.slice(0, APPLICANTS_SHOWN).map(({ code, name }) => {
-      return element("li", {}, element("code", {}, code), name && " calls itself ", element("bdi", {}, name));
+    const rows = applicants.slice(0, APPLICANTS_SHOWN).map(({ code, name, since_s: sinceS }) => {
+      const label = sinceS === null ? " not seen" : name && " calls itself ";
+      return element("li", {}, element("code", {}, code), label, element("bdi", {}, name));
     });
     if (applicants.length > rows.length) rows.push(element("li", {}, `and ${whole.format(applicants.length - rows.length)} more`));
     byId("applicants").replaceChildren(...rows);

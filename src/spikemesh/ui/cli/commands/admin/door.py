@@ -120,12 +120,19 @@ def _print_preview(preview: Applications) -> None:
         return
     print(f"this approves {format_count(len(applicants), 'PC')}:")
     rows = [
-        (applicant.code, applicant.name, "" if applicant.since_s is None else format_time_since(applicant.since_s))
+        (
+            applicant.code,
+            applicant.name,
+            "not seen" if applicant.since_s is None else format_time_since(applicant.since_s),
+        )
         for applicant in applicants[:MAX_LISTED_GUESTS]
     ]
     print_table(("code", "calls itself", "applied"), rows)
     if len(applicants) > MAX_LISTED_GUESTS:
         print(f"and {len(applicants) - MAX_LISTED_GUESTS:,} more")
+    if num_unseen := sum(applicant.since_s is None for applicant in applicants):
+        unseen = format_count(num_unseen, "code")
+        print(f"no waiting PC has shown {unseen} to your node. An approval also works for a PC that comes later")
     for sign in preview.flood_signs:
         print(f"warning: this may be a flood from one person: {sign}")
 
