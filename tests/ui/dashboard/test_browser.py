@@ -22,6 +22,7 @@ import spikemesh
 from spikemesh.lm.registry import FAMILIES_VARIABLE
 from spikemesh.notices import Code, Notice
 from spikemesh.public.status import iter_aggregator_problems
+from spikemesh.run.monitor.event_log import log_event
 from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, TokenSum
 from spikemesh.run.monitor.statistics import SettingsChange, ValidationPoint, write_statistics
 from spikemesh.ui.dashboard import serve_dashboard, write_report
@@ -192,8 +193,21 @@ def test_first_view_has_the_sum_of_a_volunteers_tokens(page: Page, tmp_path: Pat
     with serve_dashboard(tmp_path) as url, folder_lock(tmp_path):
         page.goto(url)
         expect(page.locator("#now #token-sum dd")).to_have_text(["214,368", "191,092", "3,276", "20,000"])
+        expect(page.locator("#now #token-sum dt").nth(1)).to_have_text("Credited")
         expect(page.locator("#unused")).to_contain_text("20,000 were not used, because they were sent but never")
         check_accessibility(page)
+
+
+def test_code_of_a_waiting_pc_stays_on_one_line(page: Page, tmp_path: Path) -> None:
+    log_event(tmp_path, Notice.warning(Code.WAITING_FOR_INVITE, "waiting", key="c0ffee"))
+    with serve_dashboard(tmp_path) as url, folder_lock(tmp_path):
+        page.goto(url)
+        code = page.locator("#advice code")
+        expect(code).to_be_visible()
+        for width in range(320, 1240, 40):
+            page.set_viewport_size({"width": width, "height": 800})
+            assert code.bounding_box()["height"] < 30
+    expect(code).to_have_text(f"spikemesh join {quote_path(tmp_path)}")
 
 
 def test_organizers_first_view_is_green_only_while_work_is_used(page: Page, tmp_path: Path) -> None:

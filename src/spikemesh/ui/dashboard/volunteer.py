@@ -136,7 +136,7 @@ UNUSED = {
     "low reputation": "they did not seem to improve the model",
     "harmful": "they made the model worse",
     "withheld": "the organizer's computer could not add them to the model at that moment",
-    "lost": "they were sent but never counted, usually because the organizer's computer stopped",
+    "lost": "they were sent but never credited, usually because the organizer's computer stopped",
     "removed": "the model that had them was replaced by one without them",
     "over the limit": "the organizer has shortened the training, so that less counts at a time",
     "discarded": "the PC started over from the shared model before it had sent them",

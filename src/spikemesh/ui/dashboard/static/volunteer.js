@@ -217,7 +217,7 @@ function showStanding({ node, volunteer }) {
   const { num_tokens: numTokens, share, rank, num_ranked: numRanked } = volunteer.credit;
   const hasCredit = numTokens > 0 || (volunteer.is_worker && node.can_generate);
   const waitS = node.is_running ? node.guest?.credit_in_s : null;
-  const noTokens = waitS == null ? "none counted yet" : `your first may count within ${formatDuration(Math.max(1, waitS))}`;
+  const noTokens = waitS == null ? "none credited yet" : `your first may be credited within ${formatDuration(Math.max(1, waitS))}`;
   const progress = Math.min(1, numbers.num_tokens / numbers.budget_tokens);
   const timeLeft = node.eta_s ? `, about ${formatDuration(node.eta_s)} left` : "";
   const limitGb = volunteer.limits?.["monthly-gb"];
@@ -230,7 +230,7 @@ function showStanding({ node, volunteer }) {
     hasCredit && [
       "Your rank",
       rank ? `No. ${whole.format(rank)}` : NO_VALUE,
-      rank ? `of ${whole.format(numRanked)}, by tokens` : "once your work has been checked and counted",
+      rank ? `of ${whole.format(numRanked)}, by tokens` : "once your work has been checked and credited",
     ],
     numbers.budget_tokens && [
       "The model's training",
@@ -256,7 +256,7 @@ function showTokens(tokens) {
   setText("tokens-heading", tokens.heading);
   showFacts("token-sum", [
     ["Trained", whole.format(tokens.num_trained)],
-    ["Counted", whole.format(tokens.num_credited)],
+    ["Credited", whole.format(tokens.num_credited)],
     ["On their way", whole.format(tokens.num_pending)],
     ["Not used", whole.format(numUnused)],
     tokens.used_share != null && ["Work used", formatPercent(tokens.used_share), "of the recent tokens"],
