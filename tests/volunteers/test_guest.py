@@ -152,8 +152,8 @@ def test_volunteer_needs_no_path(ticket: str, nodes: Path, tmp_path: Path, run: 
         keys.add(RunFolder(folder).read_node_id())
         assert not any(cwd.iterdir())
     assert len(keys) == 1 and RunFolder(folder).read_config().name == ""
-    assert outputs[0].index("this node will use") < outputs[0].index("downloading the initial weights")
-    assert "this node will use" not in outputs[1]
+    assert outputs[0].index("spikemesh will use") < outputs[0].index("downloading the initial weights")
+    assert "spikemesh will use" not in outputs[1]
     with spikemesh.join(ticket) as again:
         assert again.path == folder
     assert "is not running" in run("stop")[1] and "stopped" in run("status")[1]

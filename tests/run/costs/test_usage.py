@@ -48,7 +48,7 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
     config = NodeConfig()
     device = DevicePlan(device="cuda", precision="fp16", micro_batch=1, checkpointing=True)
     usage = estimate_usage(preset.family, preset.train, device, DATASET, num_threads=0, has_mirror=not is_public)
-    notice = describe_usage(Path("node"), roster, config, usage)
+    notice = describe_usage(Path("folder"), roster, config, usage)
     scenario = Scenario(
         num_workers=num_workers,
         mbit=100,
@@ -65,6 +65,9 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
     assert 0 < plan.history_bytes < growth_bytes
     assert notice.fields["disk_bytes"] - growth_bytes == pytest.approx(plan.disk_bytes - plan.history_bytes, rel=0.05)
     assert notice.fields["memory_bytes"] == plan.size.gpu_host_bytes
+
+    if is_public:  # A volunteer reads this before anything else.
+        assert not re.search(r"\b(admin|aggregator|guest|member|node|relay|round|worker)", notice.text)
 
     units = {"MB": 1e6, "GB": 1e9}
     planned = {"down": plan.timing.download_bytes_per_day, "up": plan.timing.upload_bytes_per_day}

@@ -37,7 +37,7 @@ from spikemesh.swarm.crdt.aggregates import (
     compute_yearly_history_bytes,
     estimate_guest_traffic,
 )
-from spikemesh.utils.units import format_bytes, format_count, format_duration
+from spikemesh.utils.units import format_bytes, format_duration
 
 DAY_S = 86_400
 
@@ -205,7 +205,7 @@ def _compare_with_limit(costs: Costs, config: NodeConfig) -> Iterator[str]:
     monthly_bytes = costs.monthly_bytes + costs.monthly_data_bytes
     if monthly_bytes > limit_bytes:
         duration = format_duration(DAYS_PER_MONTH * DAY_S * limit_bytes / monthly_bytes)
-        yield f"{limit} last about {duration}. The node then rests until the next month"
+        yield f"{limit} last about {duration}. It then rests until the next month"
 
 
 def describe_usage(
@@ -232,32 +232,33 @@ def describe_usage(
     dataset = f" ({format_bytes(costs.data_bytes)} of it for the dataset)" if costs.data_bytes else ""
     traffic = [f"then about {download} down{dataset} and {format_bytes(costs.upload_bytes)} up per day,"]
     if roster.genesis.is_public:
-        aggregators = format_count(len(roster.sealers), "aggregator")
-        traffic.append(
-            f"with {aggregators}, rounds of {format_duration(compute_round_s(roster))} and any number of guests,"
-        )
+        traffic.append("however many volunteers take part,")
     if training is None:
         traffic.append(f"and {format_bytes(_estimate_update_bytes(roster))} each way for each update of a member")
     else:
-        members = "no invited member" if roster.genesis.is_public else "one other member"
-        traffic.append(f"if {members} trains. Each adds {format_bytes(costs.member_bytes)} each way")
-        traffic.append(f"this assumes {training.tokens_per_s:,.0f} tokens/s per worker, and faster ones need more")
+        added = f"{format_bytes(costs.member_bytes)} each way"
+        if roster.genesis.is_public:
+            traffic.append(f"plus {added} for any PC that the organizer lets train without checks")
+        else:
+            traffic.append(f"if one other member trains. Each adds {added}")
+        traffic.append(f"this assumes {training.tokens_per_s:,.0f} tokens/s per PC, and faster ones need more")
 
-    monthly = f"about {format_bytes(costs.monthly_bytes)} in both directions together, including relaying"
+    monthly = f"about {format_bytes(costs.monthly_bytes)} in both directions together, including what it passes on"
     if costs.data_bytes:
         monthly += f", and {format_bytes(costs.monthly_data_bytes)} for the dataset"
 
+    owner = "organizer" if roster.genesis.is_public else "admin"
     lines = [
-        "this node will use:",
+        "spikemesh will use:",
         f"  disk     up to {format_bytes(costs.disk_bytes)} in {folder},",
-        f"           until the run's history has grown by {format_bytes(costs.growth_bytes)}. The node then asks you",
+        f"           until the run's history has grown by {format_bytes(costs.growth_bytes)}. It then asks you",
         f"  memory   {memory}",
         *(f"           {line}" for line in answering),
         f"  traffic  up to {format_bytes(costs.first_bytes)} for the model and its history,",
         *(f"           {line}" for line in traffic),
         f"  a month  {monthly}",
         *(f"  limit    {line}" for line in _compare_with_limit(costs, config)),
-        f"the admin's changes can raise disk and traffic to {CONSENT_RATIO:g} times that. Beyond it, the node asks you",
+        f"the {owner}'s changes can raise disk and traffic to {CONSENT_RATIO:g} times that. For more, you are asked",
         "to use less, see keep-gb, restore-gb, micro-batch, max-mbit and monthly-gb in `spikemesh config --help`",
     ]
     return Notice.info(Code.USAGE_ESTIMATED, lines, answer_bytes=answer_bytes, **costs._asdict())
