@@ -24,8 +24,6 @@ from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_n
 from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, TokenSum
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics, read_statistics
 from spikemesh.run.pause import read_pause
-from spikemesh.swarm.codec.codes import format_code
-from spikemesh.swarm.crdt.guest_list import derive_code
 from spikemesh.ui.cli.options import JSON_OPTION, NODE_ARGUMENT
 from spikemesh.ui.cli.render.restore_points import build_restore_rows, list_restore_points
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
@@ -89,7 +87,7 @@ def status(
             elif wait := _find_wait(folder):
                 raise TicketError(f"the node in {folder} has no status yet, because {wait.text}.", hint=wait.hint)
             if identity := load_identity(run):
-                hint += f" Its code is {format_code(derive_code(identity.id))}."
+                hint += f" Its code is {_format_code(identity.id.hex())}."
             raise TicketError(f"the node in {folder} has no status yet, because it does not have the model.", hint=hint)
         raise TicketError(f"{folder} has no status yet. Start its node with `spikemesh join {quote_path(folder)}`.")
     now_s = time.time()
@@ -123,6 +121,12 @@ def _find_wait(folder: Path) -> Notice | None:
     return wait
 
 
+def _format_code(key: str) -> str:
+    from spikemesh.run.admin.applicants import format_key_code  # It imports numpy, and only a guest has a code.
+
+    return format_key_code(key)
+
+
 def _wrap(text: str, columns: int) -> list[str]:
     """Break `text` into lines, but not within a `command` that fits on one, which the user may want to copy."""
 
@@ -147,7 +151,7 @@ def _build_rows(folder: Path, stats: NodeStatistics, *, is_running: bool, age_s:
     yield "run", f"{stats.run_name}\n{stats.run_id}"
     yield "node", stats.id
     if stats.role == "guest":
-        yield "code", format_code(derive_code(bytes.fromhex(stats.id)))
+        yield "code", _format_code(stats.id)
     yield "role", ROLES[stats.role].format(invite=stats.invite)
     yield "digest", stats.digest
     if stats.budget_tokens is not None:
