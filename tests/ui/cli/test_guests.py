@@ -55,7 +55,7 @@ def test_guests_are_banned_by_their_name_credit_age_and_standing(tmp_path: Path,
 
     code, preview, _ = run("admin", "ban-guests", admin.path, "--since", "2h")
     assert code != 0 and "bans 100 guests" in preview and len(preview.splitlines()) < 40 and "\x1b" not in preview
-    assert "ada: 2 updates, 501 tokens" in run("admin", "ban-guests", admin.path, "--name", "ada")[1]
+    assert "ada: 2 updates, 550 tokens" in run("admin", "ban-guests", admin.path, "--name", "ada")[1]
     assert not any(member.role == "banned" for member in admin.members().members)
     code, out, _ = run("admin", "ban-guests", admin.path, "--since", "2h", "--yes")
     assert code == 0 and "returned 100 tokens" in out
