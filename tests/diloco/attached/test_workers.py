@@ -24,6 +24,7 @@ from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.codec import BlobPart, decode_message
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.swarm.transport.p2p import P2PTransport
 from testbed import hang
@@ -130,8 +131,11 @@ def test_only_unpruned_weights_are_on_the_wire(tmp_path: Path, monkeypatch: pyte
     tensors = safetensors.torch.load(blobs[genesis.init_hash])
     assert tensors.keys() == {"theta0", "mask.weight_orig"}
     assert torch.equal(tensors["theta0"], initial)
-    update = next(iter(read_records(folder.path)))
-    delta = decode_delta(blobs[update.body.delta_hash], num_coordinates=64 * 32 // 4)
+    # The receiver may have published a round of its own while it waited.
+    sender_id = Identity.load_or_create(tmp_path / "sender").id
+    updates = [record.body for record in read_records(folder.path) if record.body.signer == sender_id]
+    update = min(updates, key=lambda body: body.seq)
+    delta = decode_delta(blobs[update.delta_hash], num_coordinates=64 * 32 // 4)
     sent = torch.from_numpy(delta.dequantize(genesis.fixed_point_exponent))
     torch.testing.assert_close(sent, change[is_kept], rtol=0.2, atol=0)
 
