@@ -64,7 +64,7 @@ UTILITIES = frozenset(
 )
 """Small modules that are quick to import. Every layer may import them, but `crdt` only `errors` and `utils.titles`."""
 
-UTILS = "utils.system.activity utils.config utils.coordinates utils.files utils.hardware"
+UTILS = "utils.system.activity utils.config utils.coordinates utils.files utils.hardware utils.http utils.retry"
 NODE = "swarm.clock swarm.events swarm.extension swarm.identity swarm.ledger swarm.sync swarm.roles swarm.node"
 SWARM = f"swarm.crdt swarm.codec swarm.store swarm.transport {NODE}"
 BELOW_LEDGER = "utils.coordinates utils.files swarm.crdt swarm.codec swarm.store"
@@ -89,6 +89,8 @@ LAYERS: Mapping[str, Layer] = {
     "utils.config": _layer("the base class of all configs depends on no particular one", "", "msgspec"),
     "utils.coordinates": _layer("parameter indexing is the lowest layer", "", "numpy msgspec blake3"),
     "utils.files": _layer("file utilities are below everything that uses files", "", "msgspec"),
+    "utils.http": _layer("only this module sends HTTP requests", "", "httpx2"),
+    "utils.retry": _layer("retrying knows only the kinds of failures", "utils.http"),
     "utils.hardware": _layer("describing the machine needs no other part of spikemesh", "", "msgspec", "torch"),
     "kernels": _layer("kernels operate on plain arrays", "utils.coordinates", "numpy"),
     "checkpoint": _layer(
@@ -208,7 +210,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "lm.data": _layer(
         "a worker streams text without any library that its format does not need",
-        "utils.files lm.tokenizer",
+        "utils.files utils.http utils.retry lm.tokenizer",
         "numpy msgspec blake3",
         "pyarrow huggingface_hub fsspec s3fs",
     ),
@@ -250,7 +252,7 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "ui.site": _layer(
         "the site only gathers and uploads the page, the ticket and the installer",
-        "utils.files swarm.crdt swarm.events run lm lm.data lm.tokenizer models ui.dashboard",
+        "utils.files utils.http utils.retry swarm.crdt swarm.events run lm lm.data lm.tokenizer models ui.dashboard",
         "msgspec packaging",
     ),
     "ui.demo": _layer(

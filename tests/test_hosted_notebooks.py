@@ -25,6 +25,7 @@ PREINSTALLED = {
     "blake3": (None, None),
     "cryptography": ("43.0.3", "50.0.2"),
     "fsspec": ("2025.3.0", "2025.12.0"),
+    "httpx2": (None, "2.16.0"),  # The first image is older than this package.
     "huggingface_hub": ("1.4.1", "1.33.0"),
     "iroh": (None, None),
     "jinja2": ("3.1.6", "3.1.6"),  # The first is inferred from the date of that release.

@@ -1,4 +1,4 @@
-"""A loopback server for datasets. It serves plain URLs, and enough of the Hub's API for `huggingface_hub`."""
+"""A loopback server for datasets. It serves plain URLs, and the part of the Hub's API that lists a dataset."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ CUT_SHORT = 0
 MAINTENANCE_PAGE = 200
 HANG_UP = -1
 """As the result of `DatasetServer.fail`, this closes the connection without a response."""
+SILENCE = -2
+"""As the result of `DatasetServer.fail`, this sends nothing until the client hangs up."""
 
 
 class Content(Protocol):
@@ -65,6 +67,9 @@ class DatasetServer(ThreadingHTTPServer):
         download_url: The server to which the Hub's downloads redirect.
         has_ranges: Whether the server sends parts of files, and ETags.
         fail: Is called with each request's path, and may return the status of a failure.
+        failure_headers: Are sent with such a status.
+        page_size: The most files in one answer of the Hub's API.
+        num_connections: The number of connections that clients have opened.
         requests: All requests so far.
         num_sent_bytes: The size of all files and parts of files that were sent.
     """
@@ -78,6 +83,9 @@ class DatasetServer(ThreadingHTTPServer):
         self.download_url = self.url
         self.has_ranges = True
         self.fail: Callable[[str], int | None] = lambda _: None
+        self.failure_headers: dict[str, str] = {}
+        self.page_size = 1000
+        self.num_connections = 0
         self.requests: list[Request] = []
         self.num_sent_bytes = 0
 
@@ -104,6 +112,12 @@ def serve_dataset(files: Mapping[str, Content] = {}) -> AbstractContextManager[D
 
 class _Handler(BaseHTTPRequestHandler):
     server: DatasetServer
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def handle(self) -> None:
+        self.server.num_connections += 1
+        super().handle()
 
     def do_GET(self) -> None:
         server = self.server
@@ -111,18 +125,26 @@ class _Handler(BaseHTTPRequestHandler):
         server.requests.append(Request(path, self.headers["Authorization"]))
         self._failure = server.fail(path)
         resolve_prefix = f"/datasets/{server.repo}/resolve/{COMMIT}/"
-        if self._failure == HANG_UP:
+        if self._failure in (CUT_SHORT, HANG_UP, SILENCE):
+            self.close_connection = True
+        if self._failure == SILENCE:
+            self.rfile.read()
+        if self._failure in (HANG_UP, SILENCE):
             return
         if self._failure == MAINTENANCE_PAGE:
             self._send(200, b"<html>We will be back soon.</html>", {"Content-Type": "text/html"})
         elif self._failure:
-            self._send(self._failure)
+            self._send(self._failure, headers=server.failure_headers)
         elif path == f"/api/datasets/{server.repo}":
             card = {"configs": server.configs} if server.configs else {}
             self._send(200, json.dumps({"id": server.repo, "sha": COMMIT, "cardData": card}).encode())
         elif path == f"/api/datasets/{server.repo}/tree/{COMMIT}":
             tree = [{"type": "file", "path": name, "size": len(data), "oid": ""} for name, data in server.files.items()]
-            self._send(200, json.dumps([{"type": "directory", "path": "data", "oid": ""}, *tree]).encode())
+            start = int(self.path.partition("cursor=")[2] or 0)
+            stop = start + server.page_size
+            link = {"Link": f'<{server.url}{path}?cursor={stop}>; rel="next"'} if stop < len(tree) else {}
+            page = [{"type": "directory", "path": "data", "oid": ""}, *tree[start:stop]]
+            self._send(200, json.dumps(page).encode(), link)
         elif path.startswith(resolve_prefix):
             self._send(302, headers={"Location": f"{server.download_url}/files/{self.path[len(resolve_prefix) :]}"})
         elif path.removeprefix("/files/") in server.files:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from spikemesh.errors import InvalidData
 from spikemesh.lm import dataset
 from spikemesh.lm.data import Corpus
-from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
+from spikemesh.lm.data.files import DatasetFiles, Permissions
 from spikemesh.lm.data.listing import DataFile, Folder, Hub, Listing
 from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.sources import list_dataset
@@ -23,6 +23,7 @@ from spikemesh.lm.dataset_setup import make_run_dataset
 from spikemesh.run.folder import VALIDATION, RunFolder
 from spikemesh.swarm.codec import encode_genesis
 from spikemesh.swarm.crdt import Genesis
+from spikemesh.utils.retry import Retrier
 from testbed.network.dataset_server import COMMIT, REPO
 from testbed.simulator.fixtures import GENESIS
 from tests.support.datasets import find_numbers, make_rows, to_json_lines, to_text, write_files

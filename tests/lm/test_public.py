@@ -14,7 +14,7 @@ import spikemesh
 from spikemesh.diloco.outer.layout import ParameterVector
 from spikemesh.errors import DataError, DataUnavailable, MissingPackage, SpikemeshError
 from spikemesh.lm.data import TokenizedText, listing, random_text, sample_batch
-from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
+from spikemesh.lm.data.files import DatasetFiles, Permissions
 from spikemesh.lm.data.random_text import RandomText
 from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.sources import list_dataset
@@ -29,6 +29,7 @@ from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.crdt import Genesis
 from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.retry import Retrier
 from testbed.hang import HANG_S
 from tests.lm.train.reference import next_token_nats, on_device
 
@@ -181,7 +182,7 @@ def test_downloads_follow_the_text_that_is_used_and_survive_an_outage(
 
     def open_text() -> tuple[RandomText, PieceReader]:
         reader = PieceReader(DatasetFiles(found, Retrier(1), Permissions()))
-        return RandomText(reader, np.random.default_rng(0)), reader
+        return RandomText(lambda: reader, np.random.default_rng(0)), reader
 
     text, reader = open_text()
     loaded = []

@@ -12,7 +12,7 @@ import pytest
 import spikemesh
 from spikemesh.errors import DataError
 from spikemesh.lm import worker_data
-from spikemesh.lm.data import BatchStream, files
+from spikemesh.lm.data import BatchStream
 from spikemesh.lm.data.stream import TokenBatch
 from spikemesh.lm.dataset import read_validation_set
 from spikemesh.notices import Code, Notice
@@ -32,8 +32,9 @@ OPTIONS: dict[str, Any] = {"bind": "127.0.0.1:0", "threads": 1}
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[DatasetServer]:
-    monkeypatch.setattr(files, "FIRST_DELAY_S", 0.001)
-    monkeypatch.setattr(files, "MAX_DELAY_S", 0.05)
+    monkeypatch.setattr("spikemesh.utils.retry.FIRST_DELAY_S", 0.001)
+    monkeypatch.setattr("spikemesh.utils.retry.MAX_DELAY_S", 0.05)
+    monkeypatch.setattr("spikemesh.lm.public.MAX_TEXT_WAIT_S", hang.HANG_S)
     monkeypatch.setattr(worker_data, "MIN_REPORTED_WAIT_S", 0.1)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
     monkeypatch.setenv("HF_TOKEN", "hf_secret")

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import io
 import itertools
 import socket
 import threading
 import time
-import urllib.request
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,12 +14,13 @@ from pathlib import Path
 import pytest
 
 import spikemesh
-from spikemesh.errors import SpikemeshError, TicketError, TransportError
+from spikemesh.errors import DataError, SpikemeshError, TicketError, TransportError
 from spikemesh.run import target
 from spikemesh.run.stop import stop_node
 from spikemesh.run.target import get_ticket_url, resolve_target
 from spikemesh.swarm.codec import PeerInfo, encode_ticket
 from testbed.hang import HANG_S, wait_until
+from testbed.network.dataset_server import serve_dataset
 from testbed.simulator.fixtures import peer_id
 
 OK = b"HTTP/1.0 200 OK\r\n\r\n"
@@ -78,9 +77,8 @@ def test_unprotected_url_is_refused(url: str) -> None:
     ],
 )
 def test_page_redirects_only_within_its_host_or_to_a_public_one(new_url: str, problem: str | None) -> None:
-    arguments = urllib.request.Request("https://10.0.0.1"), io.BytesIO(), 302, "", {}
-    with pytest.raises(ValueError, match=problem) if problem else contextlib.nullcontext():
-        assert target._RedirectHandler().redirect_request(*arguments, new_url)
+    with pytest.raises(DataError, match=problem) if problem else contextlib.nullcontext():
+        target._PageClient().check_address(new_url, "https://10.0.0.1")
 
 
 @pytest.mark.long
@@ -102,13 +100,23 @@ def test_bad_response_is_a_clear_error(response: Iterable[bytes], message: str, 
     assert str(raised.value).isprintable() and not (tmp_path / "node").exists()
 
 
+def test_page_that_fails_for_a_moment_turns_nobody_away(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("spikemesh.utils.retry.FIRST_DELAY_S", 0.001)
+    monkeypatch.setattr(target, "MAX_RETRYING_S", HANG_S)
+    failures = iter([403, 429, 500])
+    with serve_dataset({"ticket.txt": encode_ticket(bytes(32), PEERS, is_public=True).encode()}) as server:
+        server.fail = lambda _: next(failures, None)
+        assert target.fetch_ticket(server.get_url("ticket.txt")).run_id == bytes(32)
+
+
 @pytest.mark.long
 def test_host_can_neither_stall_the_node_nor_keep_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(target, "TIMEOUT_S", 0.3)
+    monkeypatch.setattr("spikemesh.utils.http.TIMEOUT_S", 0.3)
+    monkeypatch.setattr(target, "MAX_ATTEMPTS", 1)
     with serve_once(itertools.repeat(b"H"), pause_s=0.05) as url:
         with pytest.raises(TransportError, match="timed out"):
             resolve_target(url, None)
-        wait_until(lambda: all(thread.name != "page" for thread in threading.enumerate()), threading.enumerate)
+        wait_until(lambda: all(thread.name != "deadline" for thread in threading.enumerate()), threading.enumerate)
 
 
 @pytest.mark.long

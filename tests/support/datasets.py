@@ -12,11 +12,12 @@ from pathlib import Path
 import pyarrow as pa
 from pyarrow import ipc, parquet
 
-from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
+from spikemesh.lm.data.files import DatasetFiles, Permissions
 from spikemesh.lm.data.pieces import PieceCache
 from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.sources import list_dataset
 from spikemesh.utils.files.hub import join_locations
+from spikemesh.utils.retry import Retrier
 
 
 def make_rows(numbers: Iterable[int]) -> list[str]:

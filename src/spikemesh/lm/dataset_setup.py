@@ -12,8 +12,7 @@ from blake3 import blake3
 
 from spikemesh.lm.data import Corpus, TokenizedText, take_spaced_pieces
 from spikemesh.lm.data.documents import find_spaced_slices
-from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
-from spikemesh.lm.data.http import BlockedBySettings, Forbidden, PrivateAddress
+from spikemesh.lm.data.files import DatasetFiles, Permissions
 from spikemesh.lm.data.listing import Excluded, Folder, Listing
 from spikemesh.lm.data.reader import compute_key
 from spikemesh.lm.dataset import STANDARD_LIBRARY, RunDataset, encode_run_dataset, encode_validation_set
@@ -22,6 +21,8 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import encode_path
 from spikemesh.run.folder import VALIDATION
 from spikemesh.utils.files.json_output import sanitize_name
+from spikemesh.utils.http import BlockedBySettings, Forbidden, PrivateAddress
+from spikemesh.utils.retry import Retrier
 from spikemesh.utils.units import format_bytes, format_count
 
 PASSAGE_BYTES = 1024

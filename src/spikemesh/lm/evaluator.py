@@ -7,6 +7,7 @@ text.
 
 from __future__ import annotations
 
+import atexit
 import math
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
+from blake3 import blake3
 
 from spikemesh.errors import DataError
 from spikemesh.lm.dataset import read_run_dataset
@@ -26,12 +28,13 @@ from spikemesh.run.model_functions import Evaluator
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 from spikemesh.utils.coordinates import is_finite
 from spikemesh.utils.files.capacity import require_memory
+from spikemesh.utils.files.hub import is_remote_dataset
 
 if TYPE_CHECKING:
     from spikemesh.lm.data.random_text import RandomText
 
-MAX_ATTEMPTS = 6
-"""A download is given up within seconds, because a starting node or a cohort of guests' updates waits for it."""
+MAX_LOCAL_ATTEMPTS = 6
+"""A missing drive is given up within seconds, because a starting node or a cohort of guests' updates waits for it."""
 
 SEQUENCE_BYTES = 512
 MIN_SAMPLE_BYTES = 2048
@@ -41,33 +44,53 @@ MAX_SAMPLE_COST = 1 << 34
 
 
 def open_eval_text(
-    genesis: Genesis, config: NodeConfig, chat_template: ChatTemplate | None = None, settings: Settings = UNCHANGED
+    genesis: Genesis,
+    config: NodeConfig,
+    chat_template: ChatTemplate | None = None,
+    settings: Settings = UNCHANGED,
+    *,
+    max_wait_s: float | None = None,
+    path: Path | None = None,
 ) -> RandomText:
     """Open the node's `eval_data`, or else its own dataset, or else the run's. The places that it reads are secret.
 
+    `max_wait_s` and `path` apply only to a remote dataset. `RandomText` describes them.
+
     Raises:
-        DataError: If the dataset cannot be listed, or if the run is public and the node has no dataset.
+        DataError: If the run is public and the node has no dataset.
     """
-    from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
+    from spikemesh.lm.data.files import DatasetFiles, Permissions
     from spikemesh.lm.data.random_text import RandomText
     from spikemesh.lm.data.reader import PieceReader
     from spikemesh.lm.data.sources import list_dataset
     from spikemesh.lm.worker_data import get_run_dataset
+    from spikemesh.utils.retry import Retrier
 
-    retrier = Retrier(MAX_ATTEMPTS)
     location = config.eval_data or config.data
     dataset = read_run_dataset(genesis, UNCHANGED if location else settings)
+    run_dataset = None
     if not location and dataset.source is not None:
-        files = get_run_dataset(genesis, config, settings).open_files(retrier)
+        run_dataset = get_run_dataset(genesis, config, settings)
     elif not location and genesis.is_public:
         raise DataError("the run does not include a dataset, and this node has none of its own.")
-    else:
-        # Without a location, this lists the standard library. Any text shows a harmful update better than none.
-        listing, _ = list_dataset(decode_dataset(location) if location else None, config.column)
-        files = DatasetFiles(listing, retrier, Permissions.for_own(listing))
-    reader = PieceReader(files, excluded=dataset.excluded, chat_template=chat_template)
-    # Without a seed, the generator takes its state from the operating system.
-    return RandomText(reader, np.random.default_rng())
+    is_remote = is_remote_dataset(location) if run_dataset is None else run_dataset.is_remote
+    retrier = Retrier.for_waiting_user() if is_remote else Retrier(MAX_LOCAL_ATTEMPTS)
+
+    def open_reader() -> PieceReader:
+        if run_dataset is not None:
+            files = run_dataset.open_files(retrier)
+        else:
+            # Without a location, this lists the standard library. Any text shows a harmful update better than none.
+            listing, _ = list_dataset(decode_dataset(location) if location else None, config.column)
+            files = DatasetFiles(listing, retrier, Permissions.for_own(listing))
+        return PieceReader(files, excluded=dataset.excluded, chat_template=chat_template)
+
+    rng = np.random.default_rng()  # Without a seed, the generator takes its state from the operating system.
+    if not is_remote:
+        return RandomText(open_reader, rng)
+    atexit.register(retrier.stop)  # The process would otherwise wait for a download that is being retried.
+    dataset_id = blake3(ascii((location, config.column, dataset)).encode()).hexdigest(length=8)
+    return RandomText(open_reader, rng, max_wait_s, path, dataset_id)
 
 
 def make_evaluator(genesis: Genesis, config: NodeConfig, settings: Settings = UNCHANGED) -> Evaluator:

@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, lru_cache, partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from spikemesh.errors import (
@@ -40,7 +41,7 @@ from spikemesh.public.extension import PublicExtension
 from spikemesh.public.guest.rounds import GuestRounds
 from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.folder import RunFolder
+from spikemesh.run.folder import SCREENING_TEXT, RunFolder
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import Vector
@@ -51,6 +52,9 @@ if TYPE_CHECKING:
     from spikemesh.lm.tokenizer import Tokens
     from spikemesh.lm.train.gpu.fallback import FallbackScreener
     from spikemesh.lm.train.screening import Screener
+
+MAX_TEXT_WAIT_S = 10.0
+"""An aggregator waits at most this long for the first text of a remote dataset, and never for any other."""
 
 
 def make_extension(node: Node, config: NodeConfig, *, is_serving: bool) -> PublicExtension:
@@ -66,7 +70,10 @@ def make_extension(node: Node, config: NodeConfig, *, is_serving: bool) -> Publi
     ledger = node.ledger
     is_aggregator = node.context.is_sealer
     try:
-        model = make_screening_model(ledger.genesis, config, is_aggregator, ledger.roster.settings, node.events.emit)
+        settings = ledger.roster.settings
+        model = make_screening_model(
+            ledger.genesis, config, is_aggregator, settings, node.events.emit, ledger.store.folder
+        )
     except (InvalidData, ModelMismatch, MissingPackage):  # A node can follow a run whose model it cannot build.
         if is_aggregator:
             raise
@@ -139,6 +146,7 @@ def make_screening_model(
     is_aggregator: bool,
     settings: Settings = UNCHANGED,
     emit: Callable[[Notice], None] = log_notice,
+    folder: Path | None = None,
 ) -> ScreeningModel:
     """Return the `ScreeningModel` of a node with the options `config`.
 
@@ -146,6 +154,7 @@ def make_screening_model(
         is_aggregator: Whether to check now that screening can work, instead of when the first update arrives.
         settings: The run's settings at the node's start.
         emit: Is told if screening does not use the GPU.
+        folder: The node's folder, which keeps some text of a remote dataset.
 
     Raises:
         InvalidData: If the run's model is not one that this version of spikemesh can build.
@@ -153,7 +162,10 @@ def make_screening_model(
     """
     preset = read_preset(genesis)
     check_once = cache(partial(check_reference, preset.family, genesis))
-    get_text = lru_cache(1)(partial(open_eval_text, genesis, config, preset.family.chat_template))
+    path = None if folder is None else folder / SCREENING_TEXT
+    get_text = lru_cache(1)(
+        partial(open_eval_text, genesis, config, preset.family.chat_template, max_wait_s=MAX_TEXT_WAIT_S, path=path)
+    )
 
     def steer(new_settings: Settings) -> None:
         nonlocal settings

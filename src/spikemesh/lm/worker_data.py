@@ -25,7 +25,7 @@ from spikemesh.diloco.rounds.worker import ReaderStatus
 from spikemesh.errors import DataError, StoreError, join_sentences
 from spikemesh.lm.data import Corpus, take_spaced_pieces
 from spikemesh.lm.data.estimate import DatasetEstimate, bound_text_bytes, estimate_dataset
-from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
+from spikemesh.lm.data.files import DatasetFiles, Permissions
 from spikemesh.lm.data.formats import check_packages
 from spikemesh.lm.data.listing import Folder, Listing
 from spikemesh.lm.data.local import list_standard_library
@@ -44,6 +44,7 @@ from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.json_output import sanitize_name
 from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.retry import Retrier
 from spikemesh.utils.units import format_bytes, format_count
 
 MIN_TEXT_BYTES = 1000
@@ -60,6 +61,7 @@ MIN_REPORTED_TRAFFIC_BYTES = 100_000_000
 """Warn if the download is this many times its estimate. The last segment of a compressed file costs nearly that."""
 
 MAX_CHECK_ATTEMPTS = 3
+MAX_CHECK_S = 10.0
 """The attempts to find out whether a node may read the run's dataset. It continues even if they all fail."""
 
 MIN_REPORTED_WAIT_S = 30.0
@@ -129,7 +131,7 @@ class WorkerDataset:
     def check_allowed(self) -> None:
         """Raise `DataError` if the dataset needs a permission that the node's options do not give."""
         if self.is_remote:
-            self.open_files(Retrier(MAX_CHECK_ATTEMPTS)).check_allowed()
+            self.open_files(Retrier(MAX_CHECK_ATTEMPTS, max_duration_s=MAX_CHECK_S)).check_allowed()
 
     def describe(self, bytes_per_token: float) -> Notice:
         """Return the event that says what the worker trains on, and what it will download."""
@@ -164,10 +166,11 @@ def get_run_dataset(genesis: Genesis, config: NodeConfig, settings: Settings = U
         )
     listing = dataset.source if isinstance(dataset.source, Listing) else list_standard_library()
     check_packages(file.path for file in listing.train)
+    hub_repo = dataset.hub_repo if dataset.hub_repo == config.own_hub_dataset else config.hub_token_for
     return WorkerDataset(
         name=dataset.name,
         listing=listing,
-        permissions=Permissions(private_addresses=config.allow_private_addresses, hub_repo=config.hub_token_for),
+        permissions=Permissions(private_addresses=config.allow_private_addresses, hub_repo=hub_repo),
         num_bytes=dataset.num_text_bytes,
         held_out=dataset.validation,
         replacement=settings.dataset,

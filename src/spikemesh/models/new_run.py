@@ -27,7 +27,7 @@ from spikemesh.lm.create import (
     lacks_tokenizer,
 )
 from spikemesh.lm.data import Corpus, TokenizedText
-from spikemesh.lm.data.listing import DEFAULT_COLUMN
+from spikemesh.lm.data.listing import DEFAULT_COLUMN, Hub
 from spikemesh.lm.dataset_review import UNUSED_COLUMN, review_dataset
 from spikemesh.lm.dataset_setup import (
     choose_founder_options,
@@ -296,6 +296,8 @@ def _examine_dataset(
     options = choose_founder_options(request.data, corpus.listing)
     for warning in find_dataset_warnings(corpus.listing, options):
         on_notice(warning)
+    if isinstance(corpus.listing.origin, Hub):  # The Hub has higher rate limits for users who log in.
+        options["own-hub-dataset"] = corpus.listing.origin.repo
     return options
 
 

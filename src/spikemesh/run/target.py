@@ -7,20 +7,14 @@ from somebody else, so it changes none of the node's options. See docs/design/un
 from __future__ import annotations
 
 import contextlib
-import http.client
-import ipaddress
 import re
 import socket
-import threading
-import urllib.request
-from concurrent.futures import Future
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from spikemesh.errors import TicketError, TransportError, join_sentences
+from spikemesh.errors import DataError, TicketError, TransportError, join_sentences
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.config.parsing import check_ticket_prefix, find_folder
 from spikemesh.run.default_folder import get_default_folder, get_nodes_folder
@@ -30,12 +24,15 @@ from spikemesh.run.vouchers import split_link
 from spikemesh.swarm.codec import Ticket, decode_ticket
 from spikemesh.swarm.codec.ticket import MAX_TICKET_CHARS
 from spikemesh.swarm.sync.peers import to_peer_address
-from spikemesh.utils.addresses import NotPublic, check_public
-from spikemesh.utils.system.proxy import ProxyHandler, advise_on_download
+from spikemesh.utils.addresses import NotPublic, check_public, is_plain_url
+from spikemesh.utils.http import Client
+from spikemesh.utils.retry import Retrier
+from spikemesh.utils.system.proxy import is_loopback
 from spikemesh.utils.units import quote_path
 
 TICKET_NAME = "ticket.txt"
-TIMEOUT_S = 15.0
+MAX_ATTEMPTS = 4
+MAX_RETRYING_S = 20.0
 
 
 class Target(NamedTuple):
@@ -109,87 +106,40 @@ def _find_pinned_folder(ticket_url: str, folder: Path | None) -> Path | None:
 
 def _is_protected(url: str) -> bool:
     """Return whether `url` is well-formed, and either uses HTTPS or stays on this machine."""
-    try:
-        parts = urlsplit(url)
-        if not parts.hostname or parts.port == 0 or "@" in parts.netloc or not re.fullmatch("[!-~]+", url):
-            return False
-        if parts.scheme == "http":
-            return parts.hostname == "localhost" or ipaddress.ip_address(parts.hostname).is_loopback
-        return parts.scheme == "https"
-    except ValueError:
-        return False
+    parts = urlsplit(url) if is_plain_url(url) else None
+    return parts is not None and (parts.scheme == "https" or is_loopback(parts.hostname))
 
 
-class _RedirectHandler(urllib.request.HTTPRedirectHandler):
-    def redirect_request(
-        self, req: urllib.request.Request, fp: Any, code: int, msg: str, headers: Any, newurl: str
-    ) -> urllib.request.Request | None:
-        fp.close()  # The base class would read the whole body, however long it is.
-        leaves_https = req.type == "https" and urlsplit(newurl).scheme != "https"
-        if leaves_https or not _is_protected(newurl):
-            raise ValueError("it redirects to a URL without HTTPS")
+class _PageClient(Client):
+    def check_address(self, url: str, first_url: str) -> None:
+        is_encrypted = first_url.startswith("https:")
+        if not _is_protected(url) or (is_encrypted and not url.startswith("https:")):
+            raise DataError("it redirects to a URL without HTTPS")
         # Only the user can choose a private host. Plain HTTP shows that the page is on this machine.
-        if req.type == "https" and urlsplit(newurl).netloc != urlsplit(req.full_url).netloc:
+        if is_encrypted and urlsplit(url).netloc != urlsplit(first_url).netloc:
             try:
-                check_public(newurl)
+                check_public(url)
             except (NotPublic, socket.gaierror) as error:
-                raise ValueError(f"it redirects to {newurl:.80}, which is used only if you pass it: {error}") from error
-        return super().redirect_request(req, fp, code, msg, headers, newurl)
-
-
-class _ClosingHandler(urllib.request.HTTPHandler, urllib.request.HTTPSHandler):
-    """Opens connections that another thread can end. A host could otherwise keep one thread for each request."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._lock = threading.Lock()
-        self._sockets: list[socket.socket] = []
-        self._is_disconnected = False
-
-    def do_open(self, http_class: Any, req: urllib.request.Request, **options: Any) -> http.client.HTTPResponse:
-        return super().do_open(partial(self._make_connection, http_class), req, **options)
-
-    def _make_connection(self, http_class: Any, *arguments: Any, **options: Any) -> Any:
-        connection = http_class(*arguments, **options)
-        connection._create_connection = self._connect
-        return connection
-
-    def _connect(self, *arguments: Any) -> socket.socket:
-        connected = socket.create_connection(*arguments)
-        with self._lock:
-            if self._is_disconnected:
-                connected.close()
-                raise TimeoutError
-            self._sockets.append(connected.dup())  # TLS detaches the original.
-        return connected
-
-    def disconnect(self) -> None:
-        with self._lock:
-            self._is_disconnected = True
-        for connected in self._sockets:
-            with connected, contextlib.suppress(OSError):
-                connected.shutdown(socket.SHUT_RDWR)
+                raise DataError(f"it redirects to {url:.80}, which is used only if you pass it: {error}") from error
 
 
 def fetch_ticket(ticket_url: str) -> Ticket:
     """Download the ticket of a public run.
 
     Raises:
-        TransportError: If the download fails, or takes longer than `TIMEOUT_S`.
+        TransportError: If the download keeps failing.
         TicketError: If the file is not such a ticket.
     """
-    # A socket's timeout applies to each read, so only a thread can put a limit on a host that sends byte by byte.
-    download: Future[bytes] = Future()
-    handler = _ClosingHandler()
-    threading.Thread(target=_download, args=(ticket_url, handler, download), name="page", daemon=True).start()
+
+    def download() -> bytes:
+        with _PageClient().get(ticket_url, {"Cache-Control": "no-cache"}) as response:
+            return response.read(MAX_TICKET_CHARS + 1)
+
     try:
-        data = download.result(TIMEOUT_S)
-    except (OSError, ValueError, http.client.HTTPException) as error:
-        reason = str(error) or "timed out"
-        hint = join_sentences("Check the URL and your connection.", advise_on_download(ticket_url))
-        raise TransportError(f"cannot read {ticket_url}: {reason[:300]!r}.", hint=hint) from error
-    finally:
-        handler.disconnect()
+        data = Retrier(MAX_ATTEMPTS, max_duration_s=MAX_RETRYING_S).call(download)
+    except DataError as error:
+        hint = join_sentences("Check the URL and your connection.", error.hint)
+        raise TransportError(f"cannot read {ticket_url}: {error.problem[:300]!r}.", hint=hint) from error
 
     text = data.decode(errors="replace").strip()
     try:
@@ -203,18 +153,6 @@ def fetch_ticket(ticket_url: str) -> Ticket:
     if ticket.invite is not None or not ticket.is_public:
         raise TicketError(f"{ticket_url} holds a private ticket, which must not be posted.", hint="Tell the organizer.")
     return replace(ticket, buckets=())  # A page's host must not even suggest where to use the user's credentials.
-
-
-def _download(url: str, handler: _ClosingHandler, download: Future[bytes]) -> None:
-    # Plain HTTP must stay on this machine.
-    proxy_handler = ProxyHandler() if url.startswith("https:") else urllib.request.ProxyHandler({})
-    opener = urllib.request.build_opener(_RedirectHandler, proxy_handler, handler)
-    request = urllib.request.Request(url, headers={"User-Agent": "spikemesh", "Cache-Control": "no-cache"})
-    try:
-        with opener.open(request, timeout=TIMEOUT_S) as response:
-            download.set_result(response.read(MAX_TICKET_CHARS + 1))
-    except (OSError, ValueError, http.client.HTTPException) as error:
-        download.set_exception(error)
 
 
 def choose_relay(config: NodeConfig, ticket_relays: str) -> str:

@@ -30,6 +30,17 @@ class FakeAddress(NotPublic):
     """The user's VPN hides the address of a host, which may well be public."""
 
 
+def is_plain_url(url: str) -> bool:
+    """Return whether `url` is an HTTP or HTTPS URL of printable ASCII characters, without a user or a password."""
+    if not re.fullmatch("https?://[!-~]+", url):
+        return False
+    try:
+        parts = urlsplit(url)
+        return bool(parts.hostname) and parts.port != 0 and "@" not in parts.netloc
+    except ValueError:
+        return False
+
+
 def check_public(url: str, *, may_be_hidden: bool = False) -> None:
     """Check that `url` uses HTTPS, and that all addresses of its host are on the public internet.
 

@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from spikemesh.lm.data import files, formats, listing, reader, stream, tables
+from spikemesh.lm.data import formats, listing, reader, stream, tables
 from testbed.network.dataset_server import DatasetServer, serve_dataset
 
 
 @pytest.fixture(autouse=True)
 def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "FIRST_DELAY_S", 0.001)
-    monkeypatch.setattr(files, "MAX_DELAY_S", 0.004)
+    monkeypatch.setattr("spikemesh.utils.retry.FIRST_DELAY_S", 0.001)
+    monkeypatch.setattr("spikemesh.utils.retry.MAX_DELAY_S", 0.004)
 
 
 @pytest.fixture

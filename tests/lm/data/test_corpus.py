@@ -16,9 +16,10 @@ import pytest
 from spikemesh.errors import DataError, StoreError
 from spikemesh.lm.data import Corpus
 from spikemesh.lm.data.documents import ConcatenatedText, FileSlice
-from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
+from spikemesh.lm.data.files import DatasetFiles, Permissions
 from spikemesh.lm.data.listing import DataFile, Folder, Listing
 from spikemesh.lm.data.local import list_standard_library
+from spikemesh.utils.retry import Retrier
 from testbed.machine import IS_WINDOWS, needs_posix
 from tests.support.datasets import find_numbers, make_rows, to_json_lines, to_text, write_files
 

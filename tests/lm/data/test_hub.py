@@ -24,7 +24,7 @@ def publish(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
         files = [DataFile(f"data/{split}-00000-of-00001.parquet", 1) for split in splits.split()]
         entries = [{"split": split, "path": f"data/{split}-*"} for split in splits.split()]
         configs = [{"data_files": entries}] if request.param == "card" else None
-        monkeypatch.setattr(hub, "_ask_hub", lambda _: (Hub(REPO, COMMIT), configs, files))
+        monkeypatch.setattr(hub, "_ask_hub", lambda *_: (Hub(REPO, COMMIT), configs, files))
 
     return publish
 

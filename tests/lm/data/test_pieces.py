@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 
 from spikemesh.errors import DataError
 from spikemesh.lm.data import Corpus, formats, listing, reader, tables
-from spikemesh.lm.data.files import RangeFile, Retrier
+from spikemesh.lm.data.files import RangeFile
 from spikemesh.lm.data.listing import PIECE_BYTES, DataFile, PieceTable
+from spikemesh.utils.retry import Retrier
 from tests.support.datasets import (
     ENCODERS,
     find_numbers,

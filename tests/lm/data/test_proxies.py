@@ -10,17 +10,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import huggingface_hub
 import pytest
 
 from spikemesh.errors import DataError, TicketError, TransportError
-from spikemesh.lm.data.files import DatasetFiles, Permissions, Retrier
-from spikemesh.lm.data.http import BlockedBySettings, CannotConnect, Client, PrivateAddress
+from spikemesh.lm.data.files import DatasetFiles, Permissions
 from spikemesh.lm.data.listing import DataFile, Hub, Listing
 from spikemesh.lm.data.sources import list_dataset
 from spikemesh.lm.dataset_setup import choose_founder_options
 from spikemesh.run.target import fetch_ticket
 from spikemesh.ui.cli.commands.doctor import network
+from spikemesh.utils.http import BlockedBySettings, CannotConnect, Client, PrivateAddress
+from spikemesh.utils.retry import Retrier
 from testbed.installer.host import write_certificate
 from testbed.network.dataset_server import COMMIT, REPO, DatasetServer, serve_in_thread
 from testbed.network.relay import Relay
@@ -38,10 +38,8 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
     for name in list(os.environ):
         if name.lower().endswith("_proxy"):
             monkeypatch.delenv(name)
-    huggingface_hub.close_session()  # A session remembers its proxies.
     with serve_in_thread(Proxy()) as proxy:
         yield proxy
-    huggingface_hub.close_session()
 
 
 @pytest.fixture(autouse=True)
@@ -143,7 +141,7 @@ def test_plain_http_uses_the_proxy_except_on_loopback(
     remote_url = server.get_url("a.txt").replace("127.0.0.1", "data.example.test")
     for url in (server.get_url("a.txt"), remote_url):
         with Client(allows_private=True).get(url, {}) as response:
-            assert response.read() == TEXT
+            assert response.read(100) == TEXT
     assert proxy.requests == [f"GET {remote_url}"]
 
 

@@ -14,8 +14,7 @@ import msgspec
 import pytest
 
 from spikemesh.errors import DataError, DataUnavailable, InvalidData
-from spikemesh.lm.data.files import MAX_INTERACTIVE_CONNECTS, DatasetFiles, Permissions, Retrier, Stopped
-from spikemesh.lm.data.http import Client, FileMissing
+from spikemesh.lm.data.files import DatasetFiles, Permissions
 from spikemesh.lm.data.listing import DataFile, Folder, Hub, Listing, Origin, Web
 from spikemesh.lm.data.pieces import PieceCache
 from spikemesh.lm.data.reader import PieceReader
@@ -23,7 +22,17 @@ from spikemesh.lm.data.sources import list_dataset
 from spikemesh.lm.dataset import RunDataset, encode_run_dataset, read_run_dataset
 from spikemesh.utils.files.downloads import DATASET_DOWNLOADS
 from spikemesh.utils.files.hub import join_locations
-from testbed.network.dataset_server import COMMIT, CUT_SHORT, MAINTENANCE_PAGE, REPO, DatasetServer, serve_dataset
+from spikemesh.utils.http import Client, FileMissing, Forbidden
+from spikemesh.utils.retry import MAX_INTERACTIVE_REFUSALS, Retrier, Stopped
+from testbed.network.dataset_server import (
+    COMMIT,
+    CUT_SHORT,
+    HANG_UP,
+    MAINTENANCE_PAGE,
+    REPO,
+    DatasetServer,
+    serve_dataset,
+)
 from testbed.simulator.fixtures import GENESIS
 from tests.s3_server import s3_server, use_s3
 from tests.support.datasets import (
@@ -136,7 +145,7 @@ def test_hostile_listing_is_refused(origin: Origin, file: DataFile) -> None:
     ["localhost", "127.1", "2130706433", "0.0.0.0", "[::1]", "[::ffff:10.0.0.1]", "169.254.169.254", "100.64.0.1"],
 )
 def test_private_address_is_never_contacted(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(socket, "create_connection", lambda *_: pytest.fail("it has connected"))
+    monkeypatch.setattr(socket, "create_connection", lambda *_, **__: pytest.fail("it has connected"))
     with pytest.raises(FileMissing, match="private address"), Client().get(f"https://{host}/a", {}):
         pass
 
@@ -226,7 +235,7 @@ def test_nothing_is_lost_if_a_third_of_the_requests_fail(server: DatasetServer, 
     urls = [append_hash(server, name) if kind == "hash" else server.get_url(name) for name in names]
     cache = open_cache([f"hf:{REPO}"] if kind == "hub" else urls, tmp_path, Retrier())
     rng = random.Random(0)
-    server.fail = lambda _: rng.choice([502, 429, CUT_SHORT]) if rng.random() < 1 / 3 else None
+    server.fail = lambda _: rng.choice([403, 502, 429, CUT_SHORT]) if rng.random() < 1 / 3 else None
     assert read_numbers(cache) == list(range(4500))
     assert not cache.reader.skipped.examples
 
@@ -264,7 +273,7 @@ def test_long_outage_does_not_count_against_a_file(server: DatasetServer, tmp_pa
     assert read_numbers(cache) == list(range(400))
 
 
-@pytest.mark.parametrize("status", [404, 500])
+@pytest.mark.parametrize("status", [403, 404, 500])
 def test_broken_file_is_skipped_and_tried_again_later(server: DatasetServer, tmp_path: Path, status: int) -> None:
     server.files = FILES
     cache = open_cache([server.get_url("part-{00..03}.jsonl?download=true")], tmp_path, Retrier())
@@ -273,6 +282,80 @@ def test_broken_file_is_skipped_and_tried_again_later(server: DatasetServer, tmp
     server.fail = lambda _: None
     assert read_numbers(cache) == list(range(400))
     assert b'"text"' not in bytes(cache.load(0)), "the query does not hide the format"
+
+
+@pytest.mark.parametrize("status", [401, 403, 429, 500])
+def test_download_host_that_fails_needs_no_login_and_loses_no_file(
+    server: DatasetServer, tmp_path: Path, status: int
+) -> None:
+    server.files = FILES
+    listing = list_dataset(f"hf:{REPO}").listing
+    with serve_dataset(FILES) as download_host:
+        server.download_url = download_host.url
+        download_host.fail = lambda _: status
+        DatasetFiles(listing, Retrier(3), Permissions(private_addresses=True)).check_allowed()
+        failures = iter([status] * 8)
+        download_host.fail = lambda path: next(failures, None) if "part-03" in path else None
+        assert read_numbers(open_cache([f"hf:{REPO}"], tmp_path)) == list(range(400))
+
+
+@pytest.mark.parametrize(("status", "headers"), [(401, {}), (403, {"X-Error-Code": "GatedRepo"})])
+def test_only_the_hub_can_say_that_a_login_is_needed(
+    server: DatasetServer, status: int, headers: dict[str, str]
+) -> None:
+    server.files = FILES
+    files = DatasetFiles(list_dataset(f"hf:{REPO}").listing, Retrier(3), Permissions())
+    server.fail = lambda _: 403
+    files.check_allowed()
+    server.fail = lambda _: status
+    server.failure_headers = headers
+    with pytest.raises(Forbidden):
+        files.check_allowed()
+
+
+def test_nothing_is_sent_until_a_rate_limit_is_reset(
+    server: DatasetServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server.files = FILES
+    retrier = Retrier()
+    cache = open_cache([f"hf:{REPO}"], tmp_path, retrier)
+    waits = []
+    monkeypatch.setattr(retrier._is_stopped, "wait", lambda wait_s: waits.append((wait_s, len(server.requests))))
+    server.failure_headers = {"RateLimit": '"resolvers";r=0;t=280'}
+    server.fail = lambda _: None if waits else 429
+    server.requests.clear()
+    assert read_numbers(cache) == list(range(400))
+    assert waits == [(pytest.approx(280, abs=1), 1)]
+
+    # A newcomer does not wait for that before it joins.
+    server.fail = lambda _: 429
+    server.requests.clear()
+    DatasetFiles(cache.reader.files.listing, Retrier(3, max_duration_s=100), Permissions()).check_allowed()
+    assert len(server.requests) == 1
+
+
+def test_listing_has_every_page_although_each_fails_once(server: DatasetServer) -> None:
+    import huggingface_hub
+
+    server.files = {f"part-{number}.txt": b"x" * (1 + number) for number in range(9)}
+    server.page_size = 2
+    entries = huggingface_hub.HfApi(server.url).list_repo_tree(REPO, revision=COMMIT, repo_type="dataset")
+    expected = {DataFile(entry.path, entry.size) for entry in entries if hasattr(entry, "size")}
+    failures = iter([403, None, 429, None, 500, None, MAINTENANCE_PAGE, None, CUT_SHORT, None, HANG_UP])
+    server.fail = lambda _: next(failures, None)
+    assert set(list_dataset(f"hf:{REPO}").listing.train) == expected and len(expected) == 9
+
+
+@pytest.mark.usefixtures("small_pieces")
+def test_connection_is_kept_across_redirects_and_pieces(
+    server: DatasetServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("httpcore2.HTTP11Connection.has_expired", lambda _: False)  # However slow this machine is.
+    server.files = FILES
+    cache = open_cache([f"hf:{REPO}"], tmp_path)
+    server.num_connections = 0
+    assert read_numbers(cache) == list(range(400))
+    assert server.num_connections == 1
 
 
 def test_unplugged_drive_is_an_outage(tmp_path: Path) -> None:
@@ -317,7 +400,7 @@ def test_listing_gives_up_early_on_a_server_that_does_not_exist(monkeypatch: pyt
     monkeypatch.setattr("socket.create_connection", refuse)
     with pytest.raises(DataError, match="connection"):
         list_dataset("http://127.0.0.1:1/a.txt")
-    assert next(attempts) == 1 + MAX_INTERACTIVE_CONNECTS
+    assert next(attempts) == 1 + MAX_INTERACTIVE_REFUSALS
 
 
 def test_downloads_count_toward_the_monthly_limit(server: DatasetServer, tmp_path: Path) -> None:

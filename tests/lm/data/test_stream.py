@@ -9,10 +9,10 @@ import pytest
 
 from spikemesh.errors import DataError
 from spikemesh.lm.data import pieces
-from spikemesh.lm.data.files import Retrier
 from spikemesh.lm.data.pieces import PieceCache
 from spikemesh.lm.data.stream import MAX_OPEN_PIECES, Position, SpanStream
 from spikemesh.lm.tokenizer import Tokenizer
+from spikemesh.utils.retry import Retrier
 from testbed.network.dataset_server import REPO, DatasetServer
 from testbed.runtime.tokenizer import TOKENIZER
 from tests.support.datasets import find_numbers, make_rows, open_cache, to_json_lines, to_parquet, write_files

@@ -41,6 +41,7 @@ OPTIONS = st.fixed_dictionaries(
         "data": TEXTS.map(lambda name: ROOT + name),
         "column": TEXTS,
         "allow-private-addresses": st.booleans(),
+        "own-hub-dataset": st.sampled_from(["", "owner/name"]),
         "hub-token-for": st.sampled_from(["", "owner/name"]),
         "seed": st.integers(0, (1 << 64) - 1),
         "train": st.booleans(),

@@ -2,7 +2,7 @@
 
     sources    lists a dataset's files, with `hub`, `urls` or `local`, and `layout` finds their splits
     listing    holds that list, and cuts it into pieces of equal size
-    files      reads a byte range of a listed file, with `http` if it is remote, and waits out outages
+    files      reads a byte range of a listed file, with `utils.http` if it is remote, and waits out outages
     formats    decodes the documents that start in a byte range, with `encoding` and `tables`
     reader     reads the documents of a piece, skips bad ones, and holds some text out
     pieces     caches decoded pieces on disk

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from spikemesh.errors import DataError
 from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.lm.data.files import DatasetFiles, Permissions, ReadLimitReached, Retrier
+from spikemesh.lm.data.files import DatasetFiles, Permissions, ReadLimitReached
 from spikemesh.lm.data.formats import Survey
 from spikemesh.lm.data.listing import DEFAULT_COLUMN, DataFile, FilePart, Folder, Listing
 from spikemesh.lm.data.reader import Document, PieceReader
@@ -22,6 +22,7 @@ from spikemesh.lm.data.sources import list_dataset
 from spikemesh.lm.data.tables import JoinedList
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.retry import Retrier
 from spikemesh.utils.units import format_bytes
 
 SAMPLE_PIECES = 8

@@ -8,44 +8,32 @@ import math
 import os
 import random
 import tempfile
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
-from http.client import HTTPResponse
 from pathlib import Path
 from typing import IO, Any, TypeVar
 from urllib.parse import quote
 
 from spikemesh.errors import DataError, DataUnavailable, MissingPackage
-from spikemesh.lm.data.http import (
+from spikemesh.lm.data.listing import ETAG_PIN, HASH_PIN, DataFile, Folder, Hub, Listing, Web
+from spikemesh.utils.files.downloads import DATASET_DOWNLOADS
+from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.http import (
     BlockedBySettings,
-    CannotConnect,
     Client,
     FileMissing,
     Forbidden,
     PrivateAddress,
+    RateLimited,
+    Response,
     Unreadable,
-    is_web_page,
 )
-from spikemesh.lm.data.listing import ETAG_PIN, HASH_PIN, DataFile, Folder, Hub, Listing, Web
-from spikemesh.utils.files.downloads import DATASET_DOWNLOADS
-from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.retry import Retrier, Stopped
 
 Result = TypeVar("Result")
-
-FIRST_DELAY_S = 0.25
-MAX_DELAY_S = 30.0
-"""The delay before a retry doubles with each failure, between these two."""
-
-MIN_OUTAGE_FAILURES = 5
-"""Fewer failures in a row pass within seconds, and are not worth telling the user."""
-MAX_INTERACTIVE_ATTEMPTS = 12
-"""These take about two minutes. If a third of all attempts fail, one call in half a million gives up."""
-MAX_INTERACTIVE_CONNECTS = 5
-"""These take a few seconds. Somebody who has mistyped a URL should not have to wait for minutes."""
 
 NUM_PROBES = 3
 """A missing file counts as gone if one of this many other files can be read. Otherwise there is an outage."""
@@ -61,63 +49,8 @@ def get_hub_url() -> str:
     return os.environ.get("HF_ENDPOINT", "https://huggingface.co").rstrip("/")
 
 
-class Stopped(Exception):
-    """`Retrier.stop` has ended the work."""
-
-
 class ReadLimitReached(Stopped):
     """The next read would exceed `DatasetFiles.max_read_bytes`."""
-
-
-@dataclass
-class Retrier:
-    """Repeats a call that raises `DataUnavailable`, with growing delays.
-
-    Attributes:
-        max_attempts: After this many failures of one call, the error is raised. None retries for as long as it takes.
-        max_connects: The same for a server that cannot even be connected to.
-        outage: The error while a call keeps failing, and None otherwise. Other threads may read it.
-    """
-
-    max_attempts: int | None = None
-    max_connects: int | None = None
-    outage: DataError | None = None
-    _is_stopped: threading.Event = field(default_factory=threading.Event)
-
-    @classmethod
-    def for_waiting_user(cls) -> Retrier:
-        """Return a retrier for a command that should fail rather than hang."""
-        return cls(MAX_INTERACTIVE_ATTEMPTS, MAX_INTERACTIVE_CONNECTS)
-
-    def call(self, function: Callable[[], Result]) -> Result:
-        """Return the first result of `function`. Raise `Stopped` once `stop` has been called."""
-        delay_s = FIRST_DELAY_S
-        num_attempts = 0
-        try:
-            while not self._is_stopped.is_set():
-                try:
-                    return function()
-                except DataUnavailable as error:
-                    num_attempts += 1
-                    if num_attempts == self.max_attempts:
-                        raise
-                    if num_attempts == self.max_connects and isinstance(error, CannotConnect):
-                        raise
-                    if num_attempts >= MIN_OUTAGE_FAILURES:
-                        self.outage = error
-                # The random factor keeps the workers of a run from all returning at the same moment.
-                self._is_stopped.wait(delay_s * random.uniform(0.5, 1.0))
-                delay_s = min(2 * delay_s, MAX_DELAY_S)
-        finally:
-            self.outage = None
-        raise Stopped
-
-    def stop(self) -> None:
-        self._is_stopped.set()
-
-    @property
-    def is_stopped(self) -> bool:
-        return self._is_stopped.is_set()
 
 
 class RangeFile(io.RawIOBase):
@@ -193,7 +126,8 @@ class DatasetFiles:
         if isinstance(listing.origin, Hub):
             hub_url = get_hub_url()
             if listing.origin.repo == permissions.hub_repo:
-                token = _read_hub_token()
+                token = read_hub_token("logging in to the Hugging Face Hub")
+        self._has_token = bool(token)
         self._client = Client(allows_private=permissions.private_addresses, trusted_url=hub_url, token=token)
 
     def check_allowed(self) -> None:
@@ -203,11 +137,8 @@ class DatasetFiles:
         """
         try:
             self.retrier.call(partial(self._read, self.listing.train[0], 0, 1))
-        except (PrivateAddress, BlockedBySettings):
+        except (PrivateAddress, BlockedBySettings, Forbidden):
             raise
-        except Forbidden:
-            if isinstance(self.listing.origin, Hub):  # Other servers also answer in this way for a missing file.
-                raise
         except DataError:
             pass
 
@@ -250,8 +181,11 @@ class DatasetFiles:
             nonlocal num_failures
             try:
                 return read()
+            except RateLimited:  # It says nothing about the file, and the server wants no probes either.
+                raise
             except (FileMissing, DataUnavailable) as error:
-                others = random.sample(self.listing.train, min(NUM_PROBES, len(self.listing.train)))
+                num_probes = NUM_PROBES if isinstance(error, FileMissing) else 1  # Each may have to time out.
+                others = random.sample(self.listing.train, min(num_probes, len(self.listing.train)))
                 is_server_up = any(self._can_read(other, probe_offset) for other in others)
                 num_failures += is_server_up
                 is_missing = isinstance(error, FileMissing) or num_failures >= MAX_FILE_FAILURES
@@ -260,6 +194,8 @@ class DatasetFiles:
             try:
                 return read()  # An outage may have ended just now. If not, the file is gone.
             except DataUnavailable as error:
+                if isinstance(error, RateLimited) or num_failures < MAX_FILE_FAILURES:
+                    raise
                 raise FileMissing(error.problem) from error
 
         return self.retrier.call(attempt)
@@ -267,6 +203,8 @@ class DatasetFiles:
     def _can_read(self, file: DataFile, offset: int) -> bool:
         try:
             self._read(file, min(offset, max(0, file.num_bytes - 1)), 1)
+        except RateLimited:
+            raise
         except (FileMissing, DataUnavailable):
             return False
         except Unreadable:  # The file has changed, but its server works.
@@ -289,10 +227,14 @@ class DatasetFiles:
                         f"run's admin with this dataset, allow the use of your token (--set hub-token-for={repo})."
                     )
                     raise Forbidden(f"the dataset {repo} needs a login: {error.problem}.", hint=hint) from error
+                except RateLimited as error:
+                    if not self._has_token:
+                        error.hint = f"Users who log in get higher limits. Set HF_TOKEN (--set hub-token-for={repo})."
+                    raise
 
     def _request(self, url: str, file: DataFile, offset: int, num_bytes: int) -> bytes:
         last = offset + num_bytes - 1
-        with self._client.get(url, {"Range": f"bytes={offset}-{last}"}) as response:
+        with self._client.get(url, {"Range": f"bytes={offset}-{last}"}, num_bytes) as response:
             # Every response is checked, because a file may be replaced between two requests.
             if ETAG_PIN.fullmatch(file.pin) and response.headers.get("ETag") != file.pin:
                 raise _explain_change(response, "ETag")
@@ -316,16 +258,16 @@ class DatasetFiles:
 
 def iter_blocks(client: Client, file: DataFile, retrier: Retrier | None = None) -> Iterator[bytes]:
     """Yield a whole file. As this is a generator, an error in writing it does not count as one of the network."""
-    with client.get(file.name, {}) as response:
+    with client.get(file.name, {}, file.num_bytes) as response:
         if read_file_size(response) != file.num_bytes:
             raise _explain_change(response, "size")
         for offset in range(0, file.num_bytes, DOWNLOAD_BLOCK_BYTES):
             yield _read_exactly(response, min(DOWNLOAD_BLOCK_BYTES, file.num_bytes - offset), retrier)
 
 
-def _explain_change(response: HTTPResponse, what: str) -> Unreadable:
+def _explain_change(response: Response, what: str) -> Unreadable:
     """Return the error for a response that differs from the pin. A web page may stand for a temporary failure."""
-    if is_web_page(response):
+    if response.is_web_page:
         return FileMissing("its server sends a web page instead, such as one about maintenance or a login")
     hint = (
         "Even copying a file can change its ETag. Have the file restored on its server, pass a copy of the dataset "
@@ -334,15 +276,16 @@ def _explain_change(response: HTTPResponse, what: str) -> Unreadable:
     return Unreadable(f"changed since the run was created: it has another {what}", hint=hint)
 
 
-def _read_hub_token() -> str | None:
+def read_hub_token(purpose: str) -> str | None:
+    """Return the user's token, if there is one. `purpose` is named if the Hub's library is missing."""
     try:
         import huggingface_hub
     except ModuleNotFoundError as error:
-        raise MissingPackage({"huggingface_hub": "text"}, "logging in to the Hugging Face Hub") from error
+        raise MissingPackage({"huggingface_hub": "text"}, purpose) from error
     return huggingface_hub.get_token()
 
 
-def read_file_size(response: HTTPResponse) -> int | None:
+def read_file_size(response: Response) -> int | None:
     """Return the size of the whole file that a response is from, or None if the server does not state it."""
     if response.status == HTTPStatus.PARTIAL_CONTENT:
         size = response.headers.get("Content-Range", "").rpartition("/")[2]
@@ -351,12 +294,12 @@ def read_file_size(response: HTTPResponse) -> int | None:
     return int(size) if size.isdecimal() and len(size) < 20 else None
 
 
-def _read_exactly(response: HTTPResponse, num_bytes: int, retrier: Retrier | None) -> bytes:
+def _read_exactly(response: Response, num_bytes: int, retrier: Retrier | None) -> bytes:
     data = io.BytesIO()
     while data.tell() < num_bytes:
-        if retrier is not None and retrier.is_stopped:  # A server that sends a byte now and then never times out.
+        if retrier is not None and retrier.is_stopped:
             raise Stopped
-        received = response.read1(min(RECEIVE_BYTES, num_bytes - data.tell()))
+        received = response.read_some(min(RECEIVE_BYTES, num_bytes - data.tell()))
         if not received:
             raise ConnectionError("the response ended early")
         DATASET_DOWNLOADS.add(len(received))

@@ -33,7 +33,7 @@ from typing import IO, Any, NamedTuple, cast
 
 from spikemesh.errors import DataError, MissingPackage, SpikemeshError
 from spikemesh.lm.data.encoding import SAMPLE_BYTES, check_text
-from spikemesh.lm.data.files import RangeFile, Stopped
+from spikemesh.lm.data.files import RangeFile
 from spikemesh.lm.data.layout import get_suffix
 from spikemesh.lm.data.tables import (
     MARK_COST,
@@ -50,6 +50,7 @@ from spikemesh.lm.data.tables import (
 )
 from spikemesh.utils.files.parquet_header import read_page_header
 from spikemesh.utils.files.text import find_bom_encoding
+from spikemesh.utils.retry import Stopped
 
 GZIP_MAGIC = b"\x1f\x8b"
 ZSTD_SKIPPABLE_MAGICS = tuple(bytes([first]) + b"\x2a\x4d\x18" for first in range(0x50, 0x60))  # As from pzstd.

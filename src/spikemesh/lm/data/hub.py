@@ -1,7 +1,8 @@
 """List the files of a dataset on the Hugging Face Hub, at its current commit.
 
 A dataset's card names its *configs*, which are subsets, and the files of their splits. See
-https://huggingface.co/docs/hub/datasets-manual-configuration. Only listing needs `huggingface_hub`.
+https://huggingface.co/docs/hub/datasets-manual-configuration. `huggingface_hub` only finds the user's token, because
+its requests for a list of files have no deadline.
 """
 
 from __future__ import annotations
@@ -11,19 +12,24 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import PurePosixPath
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
+from urllib.parse import quote
 
 import msgspec
 
-from spikemesh.errors import DataError, DataUnavailable, MissingPackage
+from spikemesh.errors import DataError, DataUnavailable
 from spikemesh.lm.data import layout
-from spikemesh.lm.data.files import Retrier, get_hub_url
-from spikemesh.lm.data.http import TEMPORARY_CLIENT_ERRORS, CannotConnect
+from spikemesh.lm.data.files import get_hub_url, read_hub_token
 from spikemesh.lm.data.listing import DataFile, Hub
 from spikemesh.utils.files.hub import DATASET_PREFIX, REPO_ID
-from spikemesh.utils.system.proxy import advise_on_download
+from spikemesh.utils.http import Client, Unreadable
+from spikemesh.utils.retry import Retrier
+
+T = TypeVar("T")
 
 MAX_LISTED_NAMES = 12
+MAX_ANSWER_BYTES = 64 << 20
+TYPICAL_ANSWER_BYTES = 1 << 20
 
 SHARD = re.compile(r"(?P<split>[\w.]+)-\d{5}-of-\d.*")
 """The name of a file that `push_to_hub` has written."""
@@ -51,6 +57,22 @@ class _Config(msgspec.Struct):
     default: bool = False
 
 
+class _Card(msgspec.Struct):
+    configs: Any = None
+
+
+class _Description(msgspec.Struct, rename="camel"):
+    id: str
+    sha: str
+    card_data: _Card | None = None
+
+
+class _Entry(msgspec.Struct):
+    type: str
+    path: str
+    size: int = 0
+
+
 def list_hub_files(location: str, retrier: Retrier, *, for_scoring: bool = False) -> HubFiles:
     """List the files of `hf:OWNER/NAME[:CONFIG[:SPLIT]]`. An empty config is the default, and `+` joins splits.
 
@@ -65,7 +87,7 @@ def list_hub_files(location: str, retrier: Retrier, *, for_scoring: bool = False
     config_name, _, split_name = selection.partition(":")
     if not REPO_ID.fullmatch(repo):
         raise DataError(f"expected hf:OWNER/NAME[:CONFIG[:SPLIT]], got {location}")
-    origin, card_configs, files = retrier.call(partial(_ask_hub, repo))
+    origin, card_configs, files = _ask_hub(repo, retrier)
     try:
         configs = msgspec.convert(card_configs or [{}], list[_Config])
     except msgspec.ValidationError as error:
@@ -141,26 +163,37 @@ def _assign_splits(
     return splits
 
 
-def _ask_hub(repo: str) -> tuple[Hub, Any, list[DataFile]]:
+def _ask_hub(repo: str, retrier: Retrier) -> tuple[Hub, Any, list[DataFile]]:
     """Return the current commit, the `configs` of its card, and its files."""
+    client = Client(allows_private=True, trusted_url=get_hub_url(), token=read_hub_token(f"listing {repo}"))
+    from huggingface_hub import constants
+
+    if constants.HF_HUB_OFFLINE:
+        raise DataError(f"cannot list {repo}, because HF_HUB_OFFLINE is set.", hint="Unset it, or pass local files.")
+    api_url = f"{get_hub_url()}/api/datasets"
+    files = []
     try:
-        import huggingface_hub
-    except ModuleNotFoundError as error:
-        raise MissingPackage({"huggingface_hub": "text"}, f"listing {repo}") from error
-    api = huggingface_hub.HfApi(endpoint=get_hub_url())
+        description, _ = retrier.call(partial(_read_page, client, f"{api_url}/{repo}", _Description))
+        url = f"{api_url}/{quote(description.id)}/tree/{quote(description.sha)}?recursive=true"
+        while url:
+            entries, url = retrier.call(partial(_read_page, client, url, list[_Entry]))
+            files += [DataFile(entry.path, entry.size) for entry in entries if entry.type == "file" and entry.size]
+    except DataUnavailable as error:
+        raise DataUnavailable(f"cannot reach the Hub at {get_hub_url()}: {error.problem}", hint=error.hint) from error
+    except Unreadable as error:
+        hint = "Check its name. If it is private, set HF_TOKEN or run `hf auth login`."
+        raise DataError(f"the Hub has no dataset {repo} that you may read.", hint=hint) from error
+    return Hub(description.id, description.sha), (description.card_data or _Card()).configs, files
+
+
+def _read_page(client: Client, url: str, kind: type[T]) -> tuple[T, str]:
+    """Return an answer of the Hub's API, and the URL of its next page if it has one."""
+    with client.get(url, {}, TYPICAL_ANSWER_BYTES) as response:
+        data = response.read(MAX_ANSWER_BYTES)
     try:
-        info = api.dataset_info(repo)
-        entries = list(api.list_repo_tree(info.id, recursive=True, revision=info.sha, repo_type="dataset"))
-    except Exception as error:  # The library's HTTP client, and so the type of its errors, differs between versions.
-        status = getattr(getattr(error, "response", None), "status_code", None)
-        if status is None:
-            hint = advise_on_download(get_hub_url())
-            raise CannotConnect(f"cannot reach the Hub at {get_hub_url()}: {error}", hint=hint) from error
-        if status >= 500 or status in TEMPORARY_CLIENT_ERRORS:
-            raise DataUnavailable(f"cannot reach the Hub at {get_hub_url()}: {error}") from error
-        raise DataError(f"the Hub has no dataset {repo} that you may read.", hint="Check its name.") from error
-    files = [DataFile(entry.path, size) for entry in entries if (size := getattr(entry, "size", 0))]
-    return Hub(info.id, str(info.sha)), info.card_data and info.card_data.get("configs"), files
+        return msgspec.json.decode(data, type=kind), response.next_url
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:  # It may be a page about maintenance.
+        raise DataUnavailable(f"its answer is invalid ({error})") from error
 
 
 def _choose_config(configs: Sequence[_Config], name: str, repo: str) -> _Config:

@@ -14,13 +14,13 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Annotated, NamedTuple
-from urllib.parse import urlsplit
 
 import msgspec
 from blake3 import blake3
 from msgspec import Meta
 
 from spikemesh.errors import InvalidData
+from spikemesh.utils.addresses import is_plain_url
 from spikemesh.utils.files.hub import COMMIT, REPO_ID
 
 PIECE_BYTES = 8 << 20
@@ -140,17 +140,6 @@ def _find_problems(listing: Listing) -> Iterator[str]:
                 is_hashed = HASH_PIN.fullmatch(file.pin) and file.num_bytes <= MAX_HASHED_BYTES
                 if not is_hashed and not ETAG_PIN.fullmatch(file.pin):
                     yield f"{file.name!r} needs an ETag, or a hash and at most {MAX_HASHED_BYTES:,} bytes"
-
-
-def is_plain_url(url: str) -> bool:
-    """Return whether `url` is an HTTP or HTTPS URL of printable ASCII characters, without a user or a password."""
-    if not re.fullmatch("https?://[!-~]+", url):
-        return False
-    try:
-        parts = urlsplit(url)
-        return bool(parts.hostname) and parts.port != 0 and "@" not in parts.netloc
-    except ValueError:
-        return False
 
 
 class FilePart(NamedTuple):

@@ -18,11 +18,11 @@ from spikemesh.errors import DataError, DataUnavailable, MissingPackage
 from spikemesh.lm.data.encoding import NotText
 from spikemesh.lm.data.files import DatasetFiles
 from spikemesh.lm.data.formats import Survey, iter_rows, widen_to_large_segments
-from spikemesh.lm.data.http import Unreadable
 from spikemesh.lm.data.layout import is_description
 from spikemesh.lm.data.listing import HASH_PIN, HELD_OUT_PERCENT, DataFile, Excluded, FilePart, Folder, PieceTable
 from spikemesh.lm.data.tables import BrokenArray, Conversation
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
+from spikemesh.utils.http import Unreadable
 from spikemesh.utils.units import format_count
 
 MAX_UNSPLIT_BYTES = 64 << 10

@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 from spikemesh.errors import DataError
 from spikemesh.lm.data import layout
-from spikemesh.lm.data.files import Retrier
 from spikemesh.lm.data.hub import list_hub_files
 from spikemesh.lm.data.listing import DEFAULT_COLUMN, DataFile, Listing, Origin, Web
 from spikemesh.lm.data.local import list_local_files, list_standard_library
 from spikemesh.lm.data.urls import pin_urls
 from spikemesh.utils.files.hub import check_dataset_exists, format_location, is_hub_dataset, is_url
+from spikemesh.utils.retry import Retrier
 
 
 class Found(NamedTuple):

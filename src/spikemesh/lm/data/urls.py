@@ -12,9 +12,11 @@ from itertools import islice
 from urllib.parse import quote
 
 from spikemesh.errors import DataError, MissingPackage
-from spikemesh.lm.data.files import Retrier, iter_blocks, read_file_size
-from spikemesh.lm.data.http import Client, FileTooShort, is_web_page
-from spikemesh.lm.data.listing import ETAG_PIN, HASH_PIN, MAX_FILES, MAX_HASHED_BYTES, DataFile, is_plain_url
+from spikemesh.lm.data.files import iter_blocks, read_file_size
+from spikemesh.lm.data.listing import ETAG_PIN, HASH_PIN, MAX_FILES, MAX_HASHED_BYTES, DataFile
+from spikemesh.utils.addresses import is_plain_url
+from spikemesh.utils.http import Client, FileTooShort
+from spikemesh.utils.retry import Retrier
 
 NUMBER_RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 NUM_THREADS = 8
@@ -109,7 +111,7 @@ def _pin_url(client: Client, retrier: Retrier, location: str) -> DataFile:
     def ask() -> tuple[int | None, str, bool]:
         # A request for one byte also shows whether the server can send parts of files, which a HEAD request does not.
         with client.get(url, {"Range": "bytes=0-0"}) as response:
-            if is_web_page(response) and not url.lower().endswith((".html", ".htm")):
+            if response.is_web_page and not url.lower().endswith((".html", ".htm")):
                 hint = "Name the files themselves, with a range such as part-{000..031}.parquet if there are many."
                 raise DataError("it is a web page or a folder", hint=hint)
             has_ranges = response.status == HTTPStatus.PARTIAL_CONTENT

@@ -48,7 +48,7 @@ HEADER = """\
 # Lines that start with # show the default value. spikemesh rewrites this file when it changes an option.
 """
 
-PERMISSION_OPTIONS = ("allow-private-addresses", "hub-token-for")
+PERMISSION_OPTIONS = ("allow-private-addresses", "hub-token-for", "own-hub-dataset")
 """The options that allow more of the run's dataset than a run may ask by itself."""
 
 MAX_KEEP_GB = 1e6
@@ -70,6 +70,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     column: Annotated[str, Meta(description="column of a table that holds the text")] = "text"
     allow_private_addresses: Annotated[bool, Meta(description="true: data and relays may be in your network")] = False
     hub_token_for: Annotated[str, Meta(description="Hub dataset for which your Hugging Face token may be used")] = ""
+    own_hub_dataset: Annotated[str, Meta(description="the same, but not passed on to volunteers; set by init")] = ""
     eval_data: Annotated[str, Meta(description="private text for screening updates; default: the dataset")] = ""
     seed: Annotated[Seed | None, Meta(description="seed for the batch order; default: from the node's key")] = None
     train: Annotated[bool, Meta(description="false: only store and forward the updates of others")] = True
@@ -186,6 +187,7 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "data": _check_dataset,
     "eval-data": _check_dataset,
     "hub-token-for": _check_repo_id,
+    "own-hub-dataset": _check_repo_id,
     "seed": check_seed,
     "device": check_device_name,
     "hours": parse_hours,

@@ -17,8 +17,9 @@ from msgspec import Meta
 
 from spikemesh import __version__
 from spikemesh.errors import DataError, InvalidData
-from spikemesh.lm.data.http import Client, PrivateAddress
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.http import Client, PrivateAddress
+from spikemesh.utils.retry import Retrier
 from spikemesh.utils.system.install import RECORD, RELEASE_INDEX, check_url
 
 PART_BYTES = 8_000_000
@@ -118,9 +119,13 @@ def _read_file(location: str, name: str) -> bytes:
             with path.open("rb") as file:
                 return file.read(PART_BYTES)
     url = f"{check_url(location)}/{name}"
-    try:
-        with Client(trusted_url=url).get(url, {}) as response:
+
+    def download() -> bytes:
+        with Client(trusted_url=url).get(url, {}, PART_BYTES) as response:
             return response.read(PART_BYTES)
+
+    try:
+        return Retrier.for_waiting_user().call(download)
     except PrivateAddress:
         raise DataError(f"{url} redirects to a private address, or to one without HTTPS.", hint=SOURCE_HINT) from None
     except DataError as error:

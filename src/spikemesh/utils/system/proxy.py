@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+import ipaddress
 import urllib.request
-from typing import Any
 from urllib.parse import urlsplit
 
-LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 UNSUPPORTED_HINT = (
     "Most proxy programs also have an HTTP port. Set https_proxy, http_proxy and all_proxy to http://HOST:PORT, and "
     "start again."
@@ -17,12 +16,20 @@ class UnsupportedProxy(OSError):
     """The user's proxy is not a plain HTTP proxy. Going around it could reveal what the user wants to hide."""
 
 
+def is_loopback(host: str | None) -> bool:
+    """Return whether a URL's host is this machine, without asking DNS."""
+    try:
+        return host == "localhost" or ipaddress.ip_address(host or "").is_loopback
+    except ValueError:
+        return False
+
+
 def find_proxy(url: str) -> str | None:
     """Return the proxy that the user has set for `url`. It may hold a password, so print it with `format_proxy`."""
     parts = urlsplit(url)
     proxies = urllib.request.getproxies()
-    proxy = proxies.get(parts.scheme) or proxies.get("all")  # Unlike curl and httpx, urllib ignores `all_proxy`.
-    if not proxy or parts.hostname in LOOPBACK_HOSTS or urllib.request.proxy_bypass(parts.netloc):
+    proxy = proxies.get(parts.scheme) or proxies.get("all")
+    if not proxy or is_loopback(parts.hostname) or urllib.request.proxy_bypass(parts.netloc):
         return None
     return proxy if "://" in proxy else f"http://{proxy}"
 
@@ -35,25 +42,9 @@ def format_proxy(proxy: str) -> str:
 
 
 def check_proxy(proxy: str) -> None:
-    """Raise `UnsupportedProxy` for a kind such as SOCKS, to which urllib would speak plain HTTP all the same."""
+    """Raise `UnsupportedProxy` for another kind than plain HTTP, such as SOCKS."""
     if not proxy.lower().startswith("http://"):
         raise UnsupportedProxy(f"cannot use your proxy {format_proxy(proxy)}, because only http:// proxies work")
-
-
-class ProxyHandler(urllib.request.ProxyHandler):
-    """Sends each of urllib's requests through the proxy that `find_proxy` names."""
-
-    def __init__(self) -> None:
-        super().__init__({})
-
-    def http_open(self, request: urllib.request.Request) -> Any:
-        proxy = find_proxy(request.full_url)
-        if proxy is None:
-            return None
-        check_proxy(proxy)
-        return self.proxy_open(request, proxy, request.type)
-
-    https_open = http_open
 
 
 def advise_on_download(url: str) -> str:
