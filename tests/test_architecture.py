@@ -89,7 +89,7 @@ LAYERS: Mapping[str, Layer] = {
     "utils.config": _layer("the base class of all configs depends on no particular one", "", "msgspec"),
     "utils.coordinates": _layer("parameter indexing is the lowest layer", "", "numpy msgspec blake3"),
     "utils.files": _layer("file utilities are below everything that uses files", "", "msgspec"),
-    "utils.http": _layer("only this module sends HTTP requests", "", "httpx2"),
+    "utils.http": _layer("downloads need only an HTTP client", "", "httpx2"),
     "utils.retry": _layer("retrying knows only the kinds of failures", "utils.http"),
     "utils.hardware": _layer("describing the machine needs no other part of spikemesh", "", "msgspec", "torch"),
     "kernels": _layer("kernels operate on plain arrays", "utils.coordinates", "numpy"),
@@ -111,7 +111,7 @@ LAYERS: Mapping[str, Layer] = {
     "swarm.store": _layer(
         "the store does not interpret what it stores", "utils.coordinates utils.files", "blake3 msgspec"
     ),
-    "swarm.transport": _layer("the transport does not interpret what it carries", "", "iroh fsspec"),
+    "swarm.transport": _layer("the transport does not interpret what it carries", "", "iroh fsspec", "httpx2"),
     "swarm.clock": _layer("a clock needs only the operating system"),
     "swarm.events": _layer("events are plain data", "swarm.clock", "msgspec"),
     "swarm.identity": _layer("a key pair is only a file", "utils.files swarm.crdt swarm.codec", "blake3 cryptography"),

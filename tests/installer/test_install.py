@@ -145,6 +145,25 @@ def test_vendor_build_is_installed_or_else_that_for_the_cpu(volunteer: Volunteer
     assert volunteer.list_packages() == cpu_packages
 
 
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        ("OSError('[WinError 4551] Eine Richtlinie hat diese Datei blockiert')", "Smart App Control"),
+        ("ImportError('DLL load failed: An Application Control policy has blocked this file.')", "Smart App Control"),
+        ("OSError('[WinError 126] Error loading c10.dll')", "Visual C++"),
+    ],
+)
+def test_command_that_does_not_start_is_no_success(
+    volunteer: Volunteer, monkeypatch: pytest.MonkeyPatch, error: str, advice: str
+) -> None:
+    def write_broken(folder: Path, label: str) -> Path:
+        return write_wheel(folder, "spikemesh", "2.0", code=f"raise {error}", metadata=["Provides-Extra: all"])
+
+    monkeypatch.setitem(globals(), "write_stand_in_spikemesh", write_broken)
+    result = volunteer.install(publish(volunteer.host))
+    assert result.returncode == 1 and advice in result.stderr.splitlines()[-1], result
+
+
 def test_installing_again_upgrades_and_repairs(volunteer: Volunteer, monkeypatch: pytest.MonkeyPatch) -> None:
     volunteer.install(publish(volunteer.host), "s3")
     environment = volunteer.home / ".local/share/spikemesh/program/environment"

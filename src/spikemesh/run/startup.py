@@ -359,13 +359,14 @@ async def _choose_relay(folder: RunFolder, config: NodeConfig, contact: Contact 
 def _resolve_relays(
     relay: str, config: NodeConfig, contact: Contact | None, last_stats: NodeStatistics | None, events: EventBus
 ) -> Relays:
-    from spikemesh.swarm.transport.relays import resolve_relays
+    from spikemesh.swarm.transport.relays import PUBLIC_TERMS, resolve_relays
 
     relays = resolve_relays(relay, config.bind)
     if relays.is_public and not (last_stats is not None and last_stats.uses_public_relays):
         text = (
             "peers that cannot connect directly meet through the public relays of the iroh project. These see IP "
-            "addresses, public keys and who talks to whom, but no content, and they are rate-limited"
+            "addresses, public keys and who talks to whom, but no content. They "
+            f"{PUBLIC_TERMS}"
         )
         hint = "Name your own relay (--relay), or turn relays off (--relay none)."
         events.emit(Notice.warning(Code.USING_PUBLIC_RELAYS, text, hint=hint))

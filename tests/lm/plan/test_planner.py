@@ -120,6 +120,13 @@ def test_the_dataset_adds_to_the_download_and_the_disk_of_workers_only() -> None
     assert result.follower_disk_bytes == without.follower_disk_bytes
 
 
+def test_each_piece_of_a_large_parquet_file_also_downloads_its_footer() -> None:
+    """A file like FineWeb-Edu's has cost 11.5 MB for each piece of 8.4 MB."""
+    listing = Listing(origin=Web(), column="", train=(DataFile("a.parquet", 2_150_000_000),))
+    estimate = estimate_dataset(listing, 1.7 * listing.num_bytes)
+    assert estimate.epoch_download_bytes / listing.num_bytes == pytest.approx(11.5 / 8.4, rel=0.05)
+
+
 def test_large_gzip_files_are_downloaded_repeatedly_and_small_datasets_once() -> None:
     gzip = estimate_dataset(Listing(origin=Web(), column="", train=(DataFile("a.jsonl.gz", 320 * 10**6),)), 864e6)
     assert gzip.estimate_download_bytes(2 * gzip.train_bytes) == 2 * 3 * gzip.file_bytes

@@ -176,9 +176,8 @@ OPTIMIZERS = {
     "Adafactor": (0.05, lambda groups: [torch.optim.Adafactor(groups)]),
     "NAdam": (0.02, lambda groups: [torch.optim.NAdam(groups)]),
     "fused AdamW": (0.02, lambda groups: [torch.optim.AdamW(groups, fused=True)]),
+    "Muon and AdamW": (0.05, make_muon_and_adamw),
 }
-if hasattr(torch.optim, "Muon"):  # It is new in torch 2.9.
-    OPTIMIZERS["Muon and AdamW"] = (0.05, make_muon_and_adamw)
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)

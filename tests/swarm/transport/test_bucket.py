@@ -7,6 +7,7 @@ import random
 import stat
 import subprocess
 import sys
+from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
@@ -16,7 +17,8 @@ import pytest
 
 from spikemesh.errors import InvalidData, TransportError
 from spikemesh.run.config.parsing import normalize_bucket_url
-from spikemesh.swarm.transport.bucket import UPLOAD_PART_BYTES, Bucket
+from spikemesh.swarm.transport.bucket import UPLOAD_PART_BYTES, Bucket, _FsspecStore
+from spikemesh.swarm.transport.folder import TEMP_SUFFIX
 from spikemesh.utils.system.shared_folder import lift_length_limit
 from testbed.hang import HANG_S
 from testbed.machine import IS_WINDOWS, needs_posix
@@ -37,6 +39,23 @@ def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Monk
         return str(tmp_path / "bucket")
     use_s3(monkeypatch, request.getfixturevalue("endpoint"))
     return make_bucket(f"bucket-{next(NUMBERS)}")
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_page_is_short_only_at_the_end_however_few_names_a_store_sends(seed: int) -> None:
+    rng = random.Random(seed)
+    names = [f"{number:03}" for number in range(100)]
+    keys = sorted(f"f/{name}" for name in [*names, *(name + TEMP_SUFFIX for name in rng.sample(names, 20))])
+
+    def list_objects(_: str, MaxKeys: int, StartAfter: str = "", ContinuationToken: str = "", **__: str) -> object:
+        start = int(ContinuationToken) if ContinuationToken else bisect_right(keys, StartAfter)
+        stop = start + rng.randint(0, MaxKeys)
+        contents = [{"Key": key, "Size": 1} for key in keys[start:stop]]
+        return {"Contents": contents, "IsTruncated": stop < len(keys), "NextContinuationToken": str(stop)}
+
+    store = _FsspecStore(SimpleNamespace(call_s3=list_objects), "bucket")
+    for start in range(len(names)):
+        assert [name for name, _ in store.list_page("f", names[start], 7)] == names[start + 1 : start + 8]
 
 
 def test_put_get_list_and_delete(url: str) -> None:

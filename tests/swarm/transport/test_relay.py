@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import socket
 from contextlib import AsyncExitStack
 
 import pytest
 from iroh.iroh_ffi import RelayMode
 
 from spikemesh.errors import OtherProtocol, PeerUnreachable
+from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.transport import PeerAddress
 from spikemesh.swarm.transport.dialing import NUM_PROMPT_SWEEPS, SWEEP_PERIOD_S, Dialer
 from spikemesh.swarm.transport.p2p import P2PTransport
+from spikemesh.swarm.transport.relay_health import RelayHealth
 from spikemesh.swarm.transport.relays import PUBLIC_RELAYS_VARIABLE, Relays, resolve_relays
 from testbed.hang import HANG_S
+from testbed.network.dataset_server import serve_dataset
 from tests.swarm.transport.world import ask, eventually
 
 
@@ -97,6 +102,37 @@ async def test_other_node_at_peers_address_does_not_hide_peer(world):
         a = await world.start_node(relay_urls=[wrong_url, url], contacts={b.address.id})
         address = PeerAddress(id=b.address.id, addresses=other.address.addresses)
         assert await ask(a, address, b"found") == b"found"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("status", [None, 429, 503])
+async def test_relay_that_refuses_gets_nothing_and_stalls_no_other(world, monkeypatch, status):
+    monkeypatch.setattr("spikemesh.swarm.transport.relay_health.MAX_WAIT_S", HANG_S)
+    with socket.socket() as closed, serve_dataset() as refusing:
+        closed.bind(("127.0.0.1", 0))
+        refusing.fail = lambda _: status
+        dead_url = f"{refusing.url}/" if status else f"http://127.0.0.1:{closed.getsockname()[1]}/"
+        async with make_relay().listening("127.0.0.1", 0) as url:
+            b = await world.start_node(relay_urls=[url])
+            a = await world.start_node(relay_urls=[dead_url, url])
+            assert await b.wait_for_relay(timeout_s=HANG_S)
+            absent = [PeerAddress(id=Identity.generate().id, relay_url=dead_url) for _ in range(100)]
+            await asyncio.gather(*(ask(a, peer, b"", timeout_s=1) for peer in absent), return_exceptions=True)
+            assert await ask(a, relayed_address(url, b), b"found") == b"found"
+
+
+@pytest.mark.long
+async def test_relay_is_used_again_when_it_returns_or_if_all_seem_down(monkeypatch):
+    monkeypatch.setattr("spikemesh.swarm.transport.relay_health.MAX_WAIT_S", HANG_S)
+    with serve_dataset() as first, serve_dataset() as second:
+        health = RelayHealth([first.url, second.url])
+        for statuses, is_down in [((503, 400), True), ((400, 400), False), ((503, 503), False)]:
+            first.fail = lambda _, status=statuses[0]: status
+            second.fail = lambda _, status=statuses[1]: status
+            health._start_s = -math.inf
+            await health.is_down(second.url)
+            assert await health.is_down(first.url) == is_down
+        await health.close()
 
 
 def test_sweeps_are_rare_and_only_for_known_peers():

@@ -19,6 +19,7 @@ from spikemesh.run.keys import ADMIN_KEYS_VARIABLE, load_identity, write_ticket
 from spikemesh.swarm.codec import decode_ticket
 from spikemesh.swarm.identity import Identity
 from spikemesh.swarm.transport import PeerAddress
+from spikemesh.swarm.transport.relays import PUBLIC_RELAYS_VARIABLE, PUBLIC_TERMS
 from spikemesh.ui.site.folder import SiteRequest, create_site, prepare_site, refresh_site
 from spikemesh.ui.site.release import read_origin
 from spikemesh.ui.site.upkeep import keep_site_current
@@ -92,6 +93,15 @@ def test_site_is_complete_after_init_and_holds_no_secret(folder: RunFolder, run:
     addresses = [b"192.168.1.23", b"84.12.34.56", b"91.65.43.21"]
     secrets = [*encode_secret(key), b"canary", sys.prefix.encode(), *addresses, *lines]
     assert ticket.invite is None and not [secret for secret in secrets if secret in published]
+
+
+def test_organizer_is_told_the_terms_only_of_public_relays(
+    folder: RunFolder, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(PUBLIC_RELAYS_VARIABLE, "http://127.0.0.1:1")  # `site` contacts no relay.
+    for relay, is_told in [("public", True), ("https://relay.example.org", False), ("none", False)]:
+        set_options(folder.path, {"relay": relay, "bind": "0.0.0.0:0"})
+        assert (PUBLIC_TERMS in " ".join(run("site", "open")[1].split())) == is_told
 
 
 def test_decisions_rewrite_the_site_and_ask_for_an_upload(folder: RunFolder, run: Run) -> None:

@@ -26,6 +26,9 @@ MAX_COMPRESSION_OVER_TYPICAL = 3
 READ_FROM_START = ".gz", ".zst", ".zstd", ".arrow"
 """A segment of such a file can be reached only by downloading everything before it."""
 
+FOOTER_FRACTION = 0.0015
+"""The share of a Parquet file's footer, if its row groups are as small as FineWeb-Edu's. Each piece downloads it."""
+
 
 class DatasetEstimate(msgspec.Struct, frozen=True, kw_only=True):
     """The sizes of a dataset's training files.
@@ -87,6 +90,8 @@ def estimate_dataset(listing: Listing, num_text_bytes: float) -> DatasetEstimate
         elif file.path.lower().endswith(READ_FROM_START):
             num_downloads = (num_segments + 1) / 2
             piece_bytes = max(piece_bytes, file.num_bytes / num_segments)
+        elif file.path.lower().endswith(".parquet"):
+            num_downloads += FOOTER_FRACTION * max(0, file.num_bytes / PIECE_BYTES - 1)
         download_bytes += num_downloads * file.num_bytes
         num_pieces += file.num_bytes / piece_bytes
         largest_piece_bytes = max(largest_piece_bytes, piece_bytes)

@@ -31,6 +31,7 @@ from spikemesh.utils.system.paths import is_portable_name
 MAX_URL_CHARS = 512
 MAX_PAGE_SIZE = 1000
 """The maximum number of names in one page of a listing, which is also the limit of S3."""
+MAX_REQUESTS_PER_PAGE = 1000
 UPLOAD_PART_BYTES = 16 << 20
 """A larger object is uploaded in parts, so that it is never copied into memory as a whole."""
 
@@ -77,8 +78,9 @@ class Bucket:
     def list_page(self, folder: str, *, after: str = "", limit: int = MAX_PAGE_SIZE) -> list[tuple[str, int]]:
         """List the direct children of `folder` as `(name, size in bytes)` pairs, sorted by name.
 
-        The result holds at most `limit` names, all of which sort after `after`. Subfolders have size 0. A missing
-        folder gives an empty list. On some stores, a new object is listed only after a delay.
+        The result holds at most `limit` names, all of which sort after `after`. It has fewer only at the end.
+        Subfolders have size 0. A missing folder gives an empty list. On some stores, a new object is listed only after
+        a delay.
         """
         with self._translate_errors(f"list {folder} in"):
             if folder:
@@ -185,13 +187,21 @@ class _FsspecStore:
         """List with S3's `StartAfter`, so that a large folder is not read from the beginning for every page."""
         bucket, _, root = self._root.partition("/")
         prefix = "/".join(part for part in (root, folder) if part) + "/"
-        start = prefix + after if after else ""
-        response = self._fs.call_s3(
-            "list_objects_v2", Bucket=bucket, Prefix=prefix, Delimiter="/", StartAfter=start, MaxKeys=limit
-        )
-        entries = [(str(item["Key"]), int(item["Size"])) for item in response.get("Contents", ())]
-        entries += [(str(item["Prefix"]).rstrip("/"), 0) for item in response.get("CommonPrefixes", ())]
-        for key, num_bytes in sorted(entries):
-            name = key.removeprefix(prefix)
-            if name > after and is_object_name(name):
-                yield name, num_bytes
+        position = {"StartAfter": prefix + after if after else ""}
+        entries = []
+        # S3 may send fewer names than it was asked for, and some are left out here. A caller takes that for the end.
+        for _ in range(MAX_REQUESTS_PER_PAGE):
+            response = self._fs.call_s3(
+                "list_objects_v2", Bucket=bucket, Prefix=prefix, Delimiter="/", MaxKeys=limit, **position
+            )
+            found = [(str(item["Key"]), int(item["Size"])) for item in response.get("Contents", ())]
+            found += [(str(item["Prefix"]).rstrip("/"), 0) for item in response.get("CommonPrefixes", ())]
+            for key, num_bytes in found:
+                name = key.removeprefix(prefix)
+                if name > after and is_object_name(name):
+                    entries.append((name, num_bytes))
+            if len(entries) >= limit or not response.get("IsTruncated"):
+                yield from heapq.nsmallest(limit, entries)
+                return
+            position = {"ContinuationToken": response["NextContinuationToken"]}
+        raise OSError(f"{MAX_REQUESTS_PER_PAGE} requests have not filled one page")

@@ -24,6 +24,7 @@ from spikemesh import __version__
 from spikemesh.errors import OtherProtocol, PeerUnreachable, advise_upgrade
 from spikemesh.swarm.transport.base import PeerAddress
 from spikemesh.swarm.transport.binding import IROH_ERRORS
+from spikemesh.swarm.transport.relay_health import RelayHealth
 
 MINOR_VERSION = ".".join(__version__.split(".")[:2])
 ALPN = f"spikemesh/{MINOR_VERSION}".encode()
@@ -63,6 +64,7 @@ class Dialer:
         self.endpoint: Any = None
         self.scout: Any = None
         self.relay_urls = relay_urls
+        self.health = RelayHealth(relay_urls)
         self.timeout_s = timeout_s
         self._deserves_sweep = deserves_sweep
         self._failed_sweeps: dict[bytes, _FailedSweeps] = {}
@@ -107,7 +109,7 @@ class Dialer:
                         try:
                             winner = attempt.result()
                             return winner
-                        except IROH_ERRORS as error:
+                        except (PeerUnreachable, *IROH_ERRORS) as error:
                             errors.append(error)
         except TimeoutError as error:
             errors.append(error)
@@ -135,6 +137,8 @@ class Dialer:
     async def _connect_through(self, peer: PeerAddress, relay_url: str, delay_s: float) -> Any:
         """Connect through a relay. iroh then looks for a direct path by itself."""
         await asyncio.sleep(delay_s)
+        if await self.health.is_down(relay_url):
+            raise PeerUnreachable(f"the relay {relay_url} is down")
         return await self.endpoint.connect(EndpointAddr(EndpointId.from_bytes(peer.id), relay_url, []), ALPN)
 
 

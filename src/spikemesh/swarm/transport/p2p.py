@@ -277,6 +277,7 @@ class P2PTransport:
         self._closed = True
         await self._requests.close()
         self._pool.close()
+        await self._dialer.health.close()
         # `endpoint.close()` notifies connected peers at once, and then waits for pending connection attempts to end.
         # Those attempts no longer matter, so the timeout cuts that wait short.
         endpoints = [endpoint for endpoint in (self._endpoint, self._dialer.scout) if endpoint is not None]

@@ -20,6 +20,13 @@ PUBLIC_RELAYS_VARIABLE = "SPIKEMESH_PUBLIC_RELAYS"
 """The environment variable that replaces the public relays, with `none` or with URLs separated by commas."""
 
 
+PUBLIC_TERMS = (
+    "are meant only for development and hobby use. They are rate-limited, promise no uptime, and may drop this version "
+    "at any time"
+)
+"""What their operator says at https://docs.iroh.computer/iroh-services/relays/public."""
+
+
 class Relays(NamedTuple):
     """The relays that a node may contact, and whether they are the public ones or their substitutes."""
 

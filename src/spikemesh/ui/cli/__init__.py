@@ -36,6 +36,11 @@ SECTIONS = {
 
 SUBCOMMANDS = tuple(name for names in SECTIONS.values() for name in names)
 
+COMPILED_MODULES = (
+    *("spikemesh.kernels._native", "numpy", "blake3", "xxhash", "msgspec", "psutil", "safetensors", "ssl"),
+    *("iroh", "cryptography.hazmat.primitives.asymmetric.ed25519", "pyarrow.parquet", "tokenizers"),
+)
+
 NO_BLAS_SUBCOMMANDS = (*SECTIONS["Use a model"], *SECTIONS["Merge checkpoints"])
 """Subcommands that do not use NumPy's matrix multiplication library (BLAS).
 
@@ -87,9 +92,20 @@ def _print_version(ctx: typer.Context, requested: bool) -> None:
         raise typer.Exit
 
 
+def _check_installation(requested: bool) -> None:
+    """Load the compiled modules, any of which Windows may block. The installer checks torch by itself."""
+    if requested:
+        for name in COMPILED_MODULES:
+            import_module(name)
+        raise typer.Exit
+
+
 def _global_options(
     version: Annotated[
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
+    ] = False,
+    check_installation: Annotated[
+        bool, typer.Option("--check-installation", callback=_check_installation, is_eager=True, hidden=True)
     ] = False,
 ) -> None:
     """Declare the options that come before the subcommand.

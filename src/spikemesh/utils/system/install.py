@@ -35,6 +35,9 @@ ADDITIONS = "additions.json"
 URL_PATTERN = r"(https://[\w.-]+|http://127\.0\.0\.1)(:\d+)?(/[\w.~/-]*)?"
 """The URLs that are safe to install from, and to put into a shell's command. This is also valid in JavaScript."""
 VISUAL_CPP_RUNTIME = "https://aka.ms/vc14/vc_redist.x64.exe"
+BLOCKED_BY_POLICY = 4551
+"""The error of Windows for a program or library that Smart App Control or a company's policy does not allow."""
+CHECK_OPTION = "--check-installation"
 
 
 class Card(NamedTuple):
@@ -263,7 +266,7 @@ def install(folder: Path, wheel: str, url: str, extras: Sequence[str]) -> None:
     subprocess.run([uv, "venv", "--quiet", "--allow-existing", "--python", sys.executable, environment], check=True)
     has_gpu_build = False
     if gpu is not None and gpu.build is not None:
-        has_gpu_build = install_packages(gpu.build, gpu.chip).returncode == 0 and _does_torch_start(python)
+        has_gpu_build = install_packages(gpu.build, gpu.chip).returncode == 0 and not _try_torch(python)
         if not has_gpu_build:
             print(
                 f"torch for the {gpu.name} has failed, for the reason above. Installing torch for the CPU.", flush=True
@@ -280,11 +283,12 @@ def install(folder: Path, wheel: str, url: str, extras: Sequence[str]) -> None:
         "index": json.loads((folder / RELEASE_INDEX).read_bytes()),
     }
     record.write_text(json.dumps(facts), encoding="utf-8")
-    _add_to_path(uv, python.with_name("spikemesh.exe" if is_windows else "spikemesh"))
+    launcher = _add_to_path(uv, python.with_name("spikemesh.exe" if is_windows else "spikemesh"))
 
-    if not has_gpu_build and not _does_torch_start(python):
-        advice = f" It needs Microsoft's Visual C++ runtime. Install that from {VISUAL_CPP_RUNTIME}"
-        sys.exit(f"spikemesh is installed, but torch does not start.{advice if is_windows else ''}")
+    if failure := _try_command("spikemesh", [launcher, CHECK_OPTION]):
+        sys.exit(f"spikemesh is installed, but does not start. {advise_on_failure(failure)}")
+    if not has_gpu_build and (failure := _try_torch(python)):
+        sys.exit(f"spikemesh is installed, but torch does not start. {advise_on_failure(failure)}")
     if gpu is not None and gpu.build is not None and not has_gpu_build:
         print(f"spikemesh will train on the CPU. To try the {gpu.name} again, repeat this command.")
     if is_upgrade:
@@ -302,9 +306,36 @@ def _is_running(program: Path) -> bool:
     return False
 
 
-def _does_torch_start(python: Path) -> bool:
-    print("Checking that torch starts.", flush=True)
-    return subprocess.run([python, "-c", "import torch"]).returncode == 0
+def _try_torch(python: Path) -> str:
+    return _try_command("torch", [python, "-c", "import torch"])
+
+
+def _try_command(name: str, command: Sequence[str | Path]) -> str:
+    """Run a command once. If it fails, print and return why. Otherwise return an empty string."""
+    print(f"Checking that {name} starts.", flush=True)
+    try:
+        result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace")
+        failure = f"{result.stderr}The exit code is {result.returncode}." if result.returncode else ""
+    except OSError as error:
+        failure = f"{command[0]}: {error}"
+    if failure:
+        print(failure, file=sys.stderr, flush=True)
+    return failure
+
+
+def advise_on_failure(failure: str) -> str:
+    """Say what keeps a program from starting, given its error message."""
+    signs = [f"WinError {BLOCKED_BY_POLICY}", f"os error {BLOCKED_BY_POLICY}", "Application Control policy"]
+    if sys.platform == "win32":  # A failed import has only this text, in the user's language.
+        signs.append(ctypes.FormatError(BLOCKED_BY_POLICY).rstrip(". "))
+    if any(sign in failure for sign in signs):
+        return (
+            "Windows blocks it, because its files are not signed. The cause is Smart App Control (Windows Security > "
+            "App & browser control), or your administrator's policy. spikemesh cannot run while that is on."
+        )
+    if "WinError 126" in failure or "DLL load failed" in failure:
+        return f"It needs Microsoft's Visual C++ runtime. Install that from {VISUAL_CPP_RUNTIME}"
+    return "The reason is above."
 
 
 def _describe_choice(gpu: Gpu | None) -> str:
@@ -329,7 +360,8 @@ def _select_torch(build: str, chip: str) -> list[str]:
     return [requirement, "--index", index, "--index-strategy", "unsafe-first-match", "--no-binary", "rocm"]
 
 
-def _add_to_path(uv: Path, program: Path) -> None:
+def _add_to_path(uv: Path, program: Path) -> Path:
+    """Return the link or copy that the user will start."""
     if sys.platform == "win32":  # By default, this is the only folder on the PATH that needs no administrator.
         folder = Path(os.environ["LOCALAPPDATA"], "Microsoft", "WindowsApps")
         add = shutil.copyfile
@@ -348,6 +380,7 @@ def _add_to_path(uv: Path, program: Path) -> None:
         print(f"If a terminal does not find `spikemesh`, open a new one, or add {folder} to your PATH.")
     if (other := shutil.which(program.name)) and not launcher.samefile(other):
         print(f"Another spikemesh is on your PATH: {other}. The new one is {launcher}.")
+    return launcher
 
 
 if __name__ == "__main__":
@@ -355,5 +388,7 @@ if __name__ == "__main__":
         install(Path(__file__).absolute().parent, wheel=sys.argv[1], url=sys.argv[2], extras=sys.argv[3:])
     except ValueError as error:
         sys.exit(f"The installation has failed: {error}")
+    except OSError as error:
+        sys.exit(f"The installation has failed: {error}\n{advise_on_failure(str(error))}")
     except subprocess.CalledProcessError:
         sys.exit("The installation has failed, for the reason above. It is safe to run the same command again.")

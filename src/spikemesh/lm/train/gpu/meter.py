@@ -32,7 +32,8 @@ def make_meter(device: str) -> GpuMeter:
 def _read_intel_percent() -> float | None:
     try:
         return torch.xpu.utilization()
-    except (RuntimeError, ImportError):  # It needs an optional package, and on some systems an administrator.
+    except (AttributeError, RuntimeError, ImportError):
+        # It needs a later torch than 2.10, an optional package, and on some systems an administrator.
         return None
 
 

@@ -125,6 +125,7 @@ def print_gaps(run: RunFolder, draft: Draft, path: Path) -> None:
     """Say what the site lacks for a volunteer to trust it and to join."""
     from spikemesh.lm.registry import BUILT_IN
     from spikemesh.run.merged_weights import read_records
+    from spikemesh.swarm.transport.relays import PUBLIC_TERMS, resolve_relays
     from spikemesh.ui.dashboard.public_samples import list_prompts
     from spikemesh.ui.site.folder import has_installer
 
@@ -141,3 +142,9 @@ def print_gaps(run: RunFolder, draft: Draft, path: Path) -> None:
     about = draft.config.about
     if not about.organizer or not about.contact:
         print_line(f"tell volunteers who you are: {command} --organizer NAME --contact EMAIL")
+    config = run.read_config()
+    if resolve_relays(config.relay or run.read_ticket_relays(), config.bind).is_public:
+        print_line(
+            f"before you post the link: volunteers find you through iroh's public relays, which {PUBLIC_TERMS}. For a "
+            f"large or long run, use your own: spikemesh config {quote_path(run.path)} --set relay=URL"
+        )
