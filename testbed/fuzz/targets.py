@@ -36,7 +36,9 @@ from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.errors import DataError, InvalidData, TicketError
 from spikemesh.lm.data import formats, tables
+from spikemesh.lm.data.conversations import Conversation
 from spikemesh.lm.data.files import RangeFile
+from spikemesh.lm.data.rows import RowReader
 from spikemesh.lm.dataset import list_guest_options, read_run_dataset
 from spikemesh.lm.registry import unpack_files
 from spikemesh.lm.tokenizer import foreign
@@ -320,7 +322,7 @@ def _read_rows(data: bytes, offsets: range, survey: formats.Survey | None = None
     file = RangeFile(lambda offset, num_bytes: data[offset : offset + num_bytes], len(data))
     texts: list[bytes | None] = []
     for row in formats.iter_rows(file, "data", offsets, "text", survey):
-        if isinstance(row, tables.Conversation):
+        if isinstance(row, Conversation):
             row = row.render(_make_echoing_tokenizer().render_chat)
         texts.append(None if isinstance(row, DataError) else row)
     return texts
@@ -404,8 +406,8 @@ def check_chat(data: bytes) -> bool:
     if (chat := try_decode(parse, CHAT_DECODER, data, "chat")) is None:
         return False
     template_parts, fields = chat
-    row = tables._read_row(fields, "text")
-    if not isinstance(row, tables.Conversation):
+    row = RowReader("text", set()).read(fields)
+    if not isinstance(row, Conversation):
         return False
     # The library never frees 10 kB of each tokenizer that has encoded a text. A node opens only one, and so do we.
     with mock.patch("tokenizers.Tokenizer", SimpleNamespace(from_buffer=_load_tokenizer_once)):

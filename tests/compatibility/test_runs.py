@@ -4,30 +4,37 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import statistics
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 import spikemesh
+from spikemesh.lm.data import Corpus, reader
+from spikemesh.lm.dataset_setup import make_run_dataset
 from spikemesh.lm.train.optimizer import InnerOptimizer
+from spikemesh.lm.worker_data import OpenDataset, load_own_dataset
 from spikemesh.models.earlier_run import EarlierRun
 from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Code
 from spikemesh.run.config.node_config import NodeConfig, read_node_config
-from spikemesh.run.folder import RunFolder
+from spikemesh.run.folder import DATA_CACHE, RunFolder
 from spikemesh.run.keys import ADMIN_KEYS_VARIABLE
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.monitor.event_log import read_events
 from spikemesh.run.recover.backup_file import get_backup_file_path, read_backup_file
 from spikemesh.run.recover.steps import download_run, finish_recovery, write_folder
+from spikemesh.swarm.crdt import Genesis
 from spikemesh.swarm.crdt.guest_list import AdmissionRules, derive_code
 from testbed.hang import wait_until
 from tests.compatibility import runs
 from tests.compatibility.generate import ROOT
 from tests.compatibility.runs import LOCAL, NODES, TRAINERS, describe
+from tests.support.datasets import write_files
 from tests.ui.cli.conftest import Run, run
 
 __all__ = ["run"]
@@ -68,6 +75,35 @@ def test_sum_of_a_guests_tokens_begins_with_its_credit(run: Run) -> None:
     code, output, _ = run("status", "guest", "--json")
     guest = json.loads(output)["guest"]
     assert code == 0 and guest["num_trained_tokens"] == guest["num_credited_tokens"] > 0
+
+
+TEXTS = {
+    "a.txt": b"One.\r\n <|endoftext|> Two\x92s." + b" More." * 200,
+    "b.txt": b"One.\r\n <|endoftext|> Two.",
+    "c.jsonl": b'{"instruction": "Add.", "output": "3"}',
+    "d.jsonl": b'{"output": [{"role": "human", "content": "a"}, {"role": "gpt", "content": "b", "weight": 0}]}',
+}
+
+
+@pytest.mark.usefixtures("expected")
+def test_run_reads_its_text_as_before(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the hashes of its validation documents would no longer match, and it would train on them."""
+    new_dataset = make_run_dataset(Corpus.load(runs.TEXT)).description
+    monkeypatch.setattr(reader, "HELD_OUT_PERCENT", 0)
+    config = NodeConfig(data=str(write_files(Path("texts").absolute(), TEXTS)), column="output")
+    folder = RunFolder(Path("private"))
+    dataset = load_own_dataset(folder, config, is_explicit=True)
+
+    def read(genesis: Genesis) -> set[bytes]:
+        def render(messages: Any, tools: Any) -> bytes:
+            return " ".join(f"{turn['role']} {turn['content']}{turn.get('weight', '')}" for turn in messages).encode()
+
+        return set(map(bytes, OpenDataset(dataset, genesis, folder, render).pieces.load(0).documents))
+
+    assert read(folder.read_genesis()) == {TEXTS["a.txt"], TEXTS["b.txt"], b"3", b"human a gpt b"}
+    shutil.rmtree(folder.path / DATA_CACHE)
+    new = msgspec.structs.replace(folder.read_genesis(), dataset=new_dataset)
+    assert read(new) == {b"One.", b"Two.", b"user Add. assistant 3", b"user a assistant b0"}
 
 
 def test_weights_define_the_same_model(expected: Expected) -> None:

@@ -93,6 +93,11 @@ CHATS = [[{"role": "user", "content": row}] for row in ROWS]
         ({"a.txt": to_text([f"{url}/東京" for url in URLS])}, "list of URLs"),
         ({"a.json": to_json({"text": dict(enumerate(ROWS))})}, "type dict.*orient='records'"),
         ({"a.json": to_json({"text": 1})}, "type int"),
+        ({"a.txt": to_text(ROWS), "b.txt": b"plain " * 1500 + "it’s".encode("cp1252")}, "b.txt: not UTF-8"),
+        ({"a.csv": b"text\n" + to_text(ROWS) + "Jörg".encode("cp1252")}, "a.csv: line 502: not UTF-8"),
+        ({"a.json": to_json([{"text": row, "loss_mask": [0, 1]} for row in ROWS])}, "'loss_mask' looks like a mask"),
+        ({"a.json": to_json([{"prompt": "a", "completion": row, "label": False} for row in ROWS])}, "'label'"),
+        ({"dev.jsonl": LINES, "test.jsonl": LINES}, "only validation and test"),
     ],
 )
 def test_refusal_names_the_cause(tmp_path: Path, files: dict[str, bytes], problem: str) -> None:
@@ -103,8 +108,6 @@ def test_refusal_names_the_cause(tmp_path: Path, files: dict[str, bytes], proble
 @pytest.mark.parametrize(
     ("files", "problem"),
     [
-        ({"all.jsonl": 2 * LINES, "train.jsonl": LINES, "test.jsonl": LINES}, "test.jsonl"),
-        ({"data.jsonl": LINES, "valid-00-of-01.jsonl": LINES}, "valid-00"),
         ({"a.json": to_json([{"text": ROWS}] * 3)}, "one document"),
         ({"photos.zip": bytes(99_000), "a.txt": to_text(ROWS)}, "archives"),
         ({"a.jsonl": LINES + b'{"text": null}\n' * 1500}, "75.0%"),

@@ -61,11 +61,36 @@ ENCODERS: Mapping[str, Callable[[Sequence[str]], bytes]] = {
     "lines.json.gz": lambda rows: gzip.compress(to_json_lines(rows)),
     "a.jsonl.zst": lambda rows: pa.Codec("zstd").compress(to_json_lines(rows), asbytes=True),
     "array.json": lambda rows: json.dumps([{"text": row} for row in rows], indent=1).encode(),
+    "a.csv": lambda rows: to_text(["id,text", *(f"1,{row}" for row in rows)]),
     "a.parquet": to_parquet,
     "one-group.parquet": lambda rows: to_parquet(rows, len(rows)),
     "a.arrow": to_arrow,
 }
 """A function for each format, by the name of a file that has it."""
+
+
+def make_turns(roles: str, role_key: str = "role", content_key: str = "content") -> list[dict[str, str]]:
+    texts = ("Be brief.", "Add.\n\n1, 2", "3")
+    return [{role_key: role, content_key: text} for role, text in zip(roles.split(), texts, strict=True)]
+
+
+MESSAGES = make_turns("system user assistant")
+LAYOUTS = [
+    {"messages": MESSAGES},
+    {"messages": MESSAGES[1:], "system": "Be brief."},
+    {"messages": make_turns("system human gpt")},
+    {"messages": make_turns("System User Assistant", content_key="text")},
+    {"conversations": make_turns("system human gpt", "from", "value")},
+    {"conversation": make_turns("system user model", "from")},
+    {"system": "Be brief.", "instruction": "Add.", "input": "1, 2", "output": "3"},
+    {"system": "Be brief.", "instruction": "Add.\n\n1, 2", "input": "", "output": "3", "history": []},
+    {"system": "Be brief.", "instruction": "Add.", "context": "1, 2", "response": "3"},
+    {"system_prompt": "Be brief.", "question": "Add.\n\n1, 2", "response": "3"},
+    {"System": "Be brief.", "Question ": "Add.\n\n1, 2", "Answer": 3},
+    {"prompt": MESSAGES[:2], "completion": MESSAGES[2:]},
+    {"prompt": "Add.\n\n1, 2", "chosen": MESSAGES},
+]
+"""Rows that all stand for `MESSAGES`."""
 
 
 def write_files(folder: Path, files: Mapping[str, bytes]) -> Path:

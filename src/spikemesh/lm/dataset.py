@@ -53,6 +53,7 @@ class RunDataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         validation_hash: The hash of `encode_validation_set` of the passages, or empty if the run has none.
         excluded: The parts of documents from which the passages were taken, and which every worker leaves out.
         library_hash: Unused. The signed genesis of a run from before version 4 can have it.
+        reader_version: The rules by which files become documents. See `is_legacy`.
     """
 
     source: Listing | Literal["python-stdlib"] | None = None
@@ -61,6 +62,15 @@ class RunDataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     validation_hash: bytes = b""
     excluded: Annotated[tuple[Excluded, ...], Meta(max_length=MAX_LISTED_PASSAGES)] = ()
     library_hash: bytes = b""
+    reader_version: Literal[1, 2] = 1
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether files are read as in spikemesh 3.1, which kept CRLF and read only one column, for example.
+
+        `excluded` has hashes of documents. If those were read in another way, workers would train on them.
+        """
+        return self.reader_version == 1 and bool(self.validation_hash)
 
     @property
     def name(self) -> str:
@@ -108,6 +118,13 @@ def read_run_dataset(genesis: Genesis, settings: Settings = UNCHANGED) -> RunDat
         return dataset
     new = _decode_replaced_dataset(settings.dataset)
     return msgspec.structs.replace(dataset, source=new.source, num_text_bytes=new.num_text_bytes)
+
+
+def has_legacy_reader(genesis: Genesis) -> bool:
+    """Return `RunDataset.is_legacy`. Whoever opens the dataset reports a malformed one."""
+    with contextlib.suppress(InvalidData):
+        return decode_run_dataset(genesis.dataset).is_legacy
+    return False
 
 
 def list_dataset_names(roster: Roster) -> list[str]:

@@ -15,7 +15,9 @@ from spikemesh.lm.data import Corpus, layout, take_spaced_pieces
 from spikemesh.lm.data.estimate import DatasetEstimate, estimate_dataset
 from spikemesh.lm.data.listing import Folder, Listing
 from spikemesh.lm.dataset_setup import describe_corpus
-from spikemesh.lm.tokenizer.chat import PROMPT_MARK
+from spikemesh.lm.tokenizer.chat import PROMPT_MARK, remove_marks
+from spikemesh.lm.tokenizer.foreign import ModelTokenizer
+from spikemesh.lm.tokenizer.protocol import TextTokenizer
 from spikemesh.notices import Code, Notice
 from spikemesh.utils.units import format_bytes, format_tokens
 
@@ -33,11 +35,15 @@ MAX_DOWNLOADS = 10
 
 NUM_JUDGED_PASSAGES = 64
 JUDGED_PASSAGE_BYTES = 64 << 10
+MAX_JUDGED_TOKENS = 1000
 URL = re.compile(rb"\s*\w+://[!-~]+(/\S{1,60})?\s*")
 """Only a short end of the path may be other than ASCII, because Japanese prose after a URL has no spaces either."""
 JSON_KEY = re.compile(rb'(^|\{)\s*"\w+"\s*:')
 CHAT_AS_STRING = re.compile(rb"""\s*(\{\s*["']\w+["']:\s*)?\[\s*\{\s*["'](role|content|from)["']:""")
 ARCHIVE = re.compile(r"\.(xz|lzma|bz2|lz4|7z|zip|rar|tgz|tar(\.\w+)?)$", re.IGNORECASE)
+MASK = re.compile(r"(?!attention_)(\w+_)?masks?", re.IGNORECASE)
+CHAT_MASK = re.compile(r"((loss|sample)_)?weights?|train_(on_\w+|detail)|kto_tag|label", re.IGNORECASE)
+"""Beside a conversation, these too may say that an answer is bad."""
 
 UNUSED_COLUMN = "a column (--column) has no effect, because the run would read no table, such as JSON Lines or Parquet"
 
@@ -83,6 +89,19 @@ def review_dataset(corpus: Corpus, *, num_tokens: int, bytes_per_token: float, a
     return [describe_corpus(corpus), preview, *warnings]
 
 
+def check_chat_tokens(corpus: Corpus, tokenizer: TextTokenizer) -> None:
+    """Raise `DataError` if the chat template writes a token that the model cannot read. Its export would crash."""
+    if not corpus.has_conversations or not isinstance(tokenizer, ModelTokenizer) or not tokenizer.missing_tokens:
+        return
+    text = remove_marks(bytes(corpus.train_text[: NUM_JUDGED_PASSAGES * JUDGED_PASSAGE_BYTES]))
+    for name in tokenizer.missing_tokens[:MAX_JUDGED_TOKENS]:
+        if name.encode() in text:
+            raise DataError(
+                f"the conversations have the token {name!r:.60}, which lies beyond the model's embedding.",
+                hint="Call `model.resize_token_embeddings(len(tokenizer))` in transformers, and save the model again.",
+            )
+
+
 def _take_excerpts(corpus: Corpus) -> list[str]:
     """Quote the starts of some documents. `repr` shows line breaks, and escapes whatever could control a terminal."""
     documents = corpus.train_text.documents
@@ -101,12 +120,6 @@ def _format_epochs(num_epochs: float) -> str:
 
 
 def _judge_files(listing: Listing) -> Iterator[Notice]:
-    held_out = [file for file in listing.train if layout.is_named_as_held_out(file.path)]
-    if 0 < len(held_out) < len(listing.train):  # A user who names only such files means them.
-        text = f"the run would train on files that are named as test or validation data, such as {held_out[0].path!r}"
-        hint = "Keep only the splits in one folder, and put `train` into the names of the training files."
-        yield Notice.warning(Code.DATASET_SUSPICIOUS, text, hint=hint)
-
     archives = [file for file in listing.train if ARCHIVE.search(file.path)]
     if sum(file.num_bytes for file in archives) > listing.num_bytes / 2:
         path = max(archives, key=lambda file: file.num_bytes).path
@@ -118,6 +131,14 @@ def _judge_files(listing: Listing) -> Iterator[Notice]:
 
 
 def _judge_rows(corpus: Corpus) -> Iterator[Notice]:
+    if corpus.misencoded:
+        yield Notice.error(Code.DATASET_SUSPICIOUS, f"some text would be skipped, such as in {corpus.misencoded}")
+    for name in corpus.unused:
+        if MASK.fullmatch(name) or (corpus.has_conversations and CHAT_MASK.fullmatch(name)):
+            text = f"{name!r} looks like a mask, but the run would ignore it and learn all of the text"
+            hint = 'Remove the rows that must not be learned, or give their answers `"weight": 0`.'
+            yield Notice.error(Code.DATASET_SUSPICIOUS, text, hint=hint)
+
     if corpus.empty_fraction > 0.5:
         text = f"the column {corpus.listing.column!r} is null or empty in {corpus.empty_fraction:.1%} of the rows"
         yield Notice.warning(Code.DATASET_SUSPICIOUS, text, hint="Check that it is the right one (--column).")

@@ -63,7 +63,7 @@ def make_run_dataset(corpus: Corpus, *, num_parameters: int = 1, is_standard_lib
     file = encode_validation_set(passages)
     validation_hash = blake3(file).digest() if passages else b""
     if isinstance(corpus.listing.origin, Folder) and not is_standard_library:
-        private = RunDataset(validation_hash=validation_hash, excluded=tuple(excluded.values()))
+        private = RunDataset(validation_hash=validation_hash, excluded=tuple(excluded.values()), reader_version=2)
         return NewDataset(encode_run_dataset(private), {VALIDATION: file})
     public = RunDataset(
         source=STANDARD_LIBRARY if is_standard_library else corpus.listing,
@@ -71,6 +71,7 @@ def make_run_dataset(corpus: Corpus, *, num_parameters: int = 1, is_standard_lib
         validation=tuple(passages),
         validation_hash=validation_hash,
         excluded=tuple(excluded.values()),
+        reader_version=2,
     )
     return NewDataset(encode_run_dataset(public))
 
@@ -129,6 +130,8 @@ def describe_corpus(corpus: Corpus) -> Notice:
     lines = [f"data   about {format_bytes(corpus.num_dataset_bytes)} of text in {files}"]
     if listing.validation:
         lines.append("       The held-out text is the dataset's validation split.")
+    if corpus.unused:
+        lines.append(f"       These columns or fields are not read (--column): {', '.join(map(repr, corpus.unused))}")
     if skipped:
         lines.append(f"       skipped all or part of {format_count(len(corpus.skipped), 'file')}, such as")
     lines += [f"       {', '.join(names)}: {reason}" for reason, names in skipped.items()]
@@ -144,6 +147,7 @@ def describe_corpus(corpus: Corpus) -> Notice:
         num_files=len(listing.train),
         num_skipped=len(corpus.skipped),
         skipped=skipped,
+        unused_fields=list(corpus.unused),
         has_validation_split=bool(listing.validation),
     )
 

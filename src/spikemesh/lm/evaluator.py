@@ -83,7 +83,7 @@ def open_eval_text(
             # Without a location, this lists the standard library. Any text shows a harmful update better than none.
             listing, _ = list_dataset(decode_dataset(location) if location else None, config.column)
             files = DatasetFiles(listing, retrier, Permissions.for_own(listing))
-        return PieceReader(files, excluded=dataset.excluded, chat_template=chat_template)
+        return PieceReader(files, excluded=dataset.excluded, chat_template=chat_template, legacy=dataset.is_legacy)
 
     rng = np.random.default_rng()  # Without a seed, the generator takes its state from the operating system.
     if not is_remote:

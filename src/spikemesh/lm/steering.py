@@ -13,8 +13,14 @@ from spikemesh.errors import DataError, SpikemeshError, StoreError, StoreFull, j
 from spikemesh.lm.data import Corpus, TokenizedText
 from spikemesh.lm.data.listing import DEFAULT_COLUMN, Folder
 from spikemesh.lm.data.stream import Position
-from spikemesh.lm.dataset import DATASET_ERRORS, ReplacedDataset, encode_replaced_dataset, read_run_dataset
-from spikemesh.lm.dataset_review import UNUSED_COLUMN, review_dataset
+from spikemesh.lm.dataset import (
+    DATASET_ERRORS,
+    ReplacedDataset,
+    encode_replaced_dataset,
+    has_legacy_reader,
+    read_run_dataset,
+)
+from spikemesh.lm.dataset_review import UNUSED_COLUMN, check_chat_tokens, review_dataset
 from spikemesh.lm.dataset_setup import choose_founder_options, describe_tokens, find_dataset_warnings
 from spikemesh.lm.presets import apply_settings
 from spikemesh.lm.registry import read_family
@@ -48,7 +54,7 @@ def describe_new_dataset(genesis: Genesis, config: NodeConfig, request: DatasetR
     family = read_family(genesis)
     location = request.location
     column = DEFAULT_COLUMN if request.column is None else request.column
-    corpus = Corpus.load(location, column=column, chat_template=family.chat_template)
+    corpus = Corpus.load(location, column=column, chat_template=family.chat_template, legacy=has_legacy_reader(genesis))
     listing = corpus.listing
     if isinstance(listing.origin, Folder):
         raise DataError(
@@ -58,6 +64,7 @@ def describe_new_dataset(genesis: Genesis, config: NodeConfig, request: DatasetR
     check_enough_text(corpus)
     if request.column is not None and not corpus.has_tables:
         raise ValueError(UNUSED_COLUMN)
+    check_chat_tokens(corpus, family.tokenizer)
     tokenized = TokenizedText(corpus.train_text, family.tokenizer)
     notices = review_dataset(
         corpus,

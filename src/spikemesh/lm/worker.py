@@ -26,7 +26,7 @@ from spikemesh.diloco.hook import StepHook, run_now
 from spikemesh.diloco.job_thread import JobThread
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import GpuLost, InsufficientMemory, require_extras
-from spikemesh.lm.dataset import DATASET_ERRORS
+from spikemesh.lm.dataset import DATASET_ERRORS, has_legacy_reader
 from spikemesh.lm.registry import find_family, has_family, read_family
 from spikemesh.run.config.node_config import NodeConfig, decode_dataset
 from spikemesh.run.config.parsing import check_separate_folders
@@ -60,7 +60,7 @@ class TrainingRequest:
 
     Attributes:
         own_dataset: What `load_own_dataset` has returned without a chat template, if the node has its own dataset.
-        load_own_dataset: Samples that dataset again, given the run's `chat_template`.
+        load_own_dataset: Samples that dataset again, given the run's `chat_template` and `legacy`.
         ranks: The processes of `torchrun` that share each batch with this one.
         thread: The only thread that may use a GPU.
         make_trainer: Replaces the constructor of `Trainer`, so that `spikemesh doctor` can time the loop.
@@ -87,8 +87,10 @@ class TrainingRequest:
         from spikemesh.lm.worker_data import get_run_dataset
 
         if (own := self.own_dataset) is not None:
-            if own.has_conversations and self.load_own_dataset and (template := read_family(genesis).chat_template):
-                return self.load_own_dataset(chat_template=template)
+            template = read_family(genesis).chat_template if own.has_conversations else None
+            legacy = self.is_new_node and has_legacy_reader(genesis)
+            if self.load_own_dataset and (template or legacy):
+                return self.load_own_dataset(chat_template=template, legacy=legacy)
             return own
         try:
             dataset = get_run_dataset(genesis, self.config, settings)

@@ -22,7 +22,7 @@ import msgspec
 from blake3 import blake3
 
 from spikemesh.diloco.rounds.worker import ReaderStatus
-from spikemesh.errors import DataError, StoreError, join_sentences
+from spikemesh.errors import DataError, SpikemeshError, StoreError, join_sentences
 from spikemesh.lm.data import Corpus, take_spaced_pieces
 from spikemesh.lm.data.estimate import DatasetEstimate, bound_text_bytes, estimate_dataset
 from spikemesh.lm.data.files import DatasetFiles, Permissions
@@ -32,7 +32,7 @@ from spikemesh.lm.data.local import list_standard_library
 from spikemesh.lm.data.pieces import PieceCache
 from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.stream import Position
-from spikemesh.lm.dataset import read_run_dataset
+from spikemesh.lm.dataset import has_legacy_reader, read_run_dataset
 from spikemesh.lm.dataset_setup import describe_corpus
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.notices import Code, Notice
@@ -183,6 +183,7 @@ def load_own_dataset(
     *,
     is_explicit: bool,
     chat_template: ChatTemplate | None = None,
+    legacy: bool = False,
     progress: Progress = SILENT,
 ) -> WorkerDataset:
     """List and sample the dataset that the node's options name. This writes nothing.
@@ -190,6 +191,7 @@ def load_own_dataset(
     Args:
         is_explicit: Whether the user has passed the dataset at this start. Otherwise it comes from the saved options,
             and must still be the one that the node last trained on.
+        legacy: `RunDataset.is_legacy`, for a folder that does not have its run yet.
 
     Raises:
         DataError: If the dataset is unusable or too small, or is a different one than before.
@@ -201,8 +203,12 @@ def load_own_dataset(
     if saved is not None and saved.listing is not None and saved.listing.column == config.column:
         return _make_own_dataset(saved.listing, saved.num_bytes, saved.held_out, saved)
 
+    with contextlib.suppress(SpikemeshError):  # Starting the node reports a damaged genesis, or repairs it.
+        legacy = legacy or (folder.has_genesis and has_legacy_reader(folder.read_genesis()))
     try:
-        corpus = Corpus.load(location, column=config.column, chat_template=chat_template, progress=progress)
+        corpus = Corpus.load(
+            location, column=config.column, chat_template=chat_template, legacy=legacy, progress=progress
+        )
     except DataError as error:
         if is_explicit:
             raise
@@ -215,7 +221,10 @@ def load_own_dataset(
     held_out = tuple(take_spaced_pieces(text, num_pieces=HELD_OUT_PASSAGES, piece_bytes=HELD_OUT_PASSAGE_BYTES))
     if isinstance(listing.origin, Folder):
         paths = {sanitize_name(file.name): Path(listing.origin.path, file.name) for file in listing.train}
-        if saved is not None and not _matches_fingerprint(paths, saved.prefixes):
+        # A file may have been trained on before, and count as test or validation data now.
+        others = [*(file.name for file in listing.validation), *corpus.skipped]
+        all_paths = paths | {sanitize_name(name): Path(listing.origin.path, name) for name in others}
+        if saved is not None and not _matches_fingerprint(all_paths, saved.prefixes):
             raise DataError(f"{location} now holds a different dataset than before. {KEEPS_DATASET}", hint=DATASET_HINT)
         sampled = list(paths)[:: math.ceil(len(paths) / MAX_FINGERPRINT_FILES)]
         saved = SavedDataset(data=config.data, prefixes={name: _hash_prefix(paths[name]) for name in sampled})
@@ -263,8 +272,10 @@ def _matches_fingerprint(paths: dict[str, Path], prefixes: dict[str, Prefix]) ->
 
 def _hash_prefix(path: Path, max_bytes: int = PREFIX_BYTES) -> Prefix:
     prefix = b""
-    with contextlib.suppress(OSError), path.open("rb") as file:  # The reader reports a file that is unreadable.
-        prefix = file.read(max_bytes)
+    with contextlib.suppress(OSError):  # The reader reports a file that is unreadable.
+        if path.is_file():
+            with path.open("rb") as file:
+                prefix = file.read(max_bytes)
     return Prefix(len(prefix), blake3(prefix).hexdigest(length=16))
 
 
@@ -284,8 +295,10 @@ class OpenDataset:
         self._position_path = folder.path / POSITION
         self._files = dataset.open_files(Retrier())
         cache = folder.path / DATA_CACHE
-        excluded = read_run_dataset(genesis).excluded
-        reader = PieceReader(self._files, excluded=excluded, scratch_folder=cache, chat_template=chat_template)
+        run = read_run_dataset(genesis)
+        reader = PieceReader(
+            self._files, excluded=run.excluded, scratch_folder=cache, chat_template=chat_template, legacy=run.is_legacy
+        )
         self.pieces = PieceCache(reader, cache)
 
     def read_position(self) -> Position | None:

@@ -28,7 +28,7 @@ from spikemesh.lm.create import (
 )
 from spikemesh.lm.data import Corpus, TokenizedText
 from spikemesh.lm.data.listing import DEFAULT_COLUMN, Hub
-from spikemesh.lm.dataset_review import UNUSED_COLUMN, review_dataset
+from spikemesh.lm.dataset_review import UNUSED_COLUMN, check_chat_tokens, review_dataset
 from spikemesh.lm.dataset_setup import (
     choose_founder_options,
     describe_corpus,
@@ -287,6 +287,7 @@ def _examine_dataset(
     if lacks_tokenizer(configs.family):
         bytes_per_token = estimate_bytes_per_token(configs.family.vocab_size)
     else:
+        check_chat_tokens(corpus, configs.family.tokenizer)
         bytes_per_token = TokenizedText(corpus.train_text, configs.family.tokenizer).bytes_per_token
     notices = review_dataset(
         corpus, num_tokens=configs.train.budget_tokens, bytes_per_token=bytes_per_token, accept=request.accept_data

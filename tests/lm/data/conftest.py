@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from spikemesh.lm.data import formats, listing, reader, stream, tables
+from spikemesh.lm.data import formats, listing, plain_text, reader, stream, tables
 from testbed.network.dataset_server import DatasetServer, serve_dataset
 
 
@@ -19,7 +19,7 @@ def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listing, "PIECE_BYTES", 20_000)
-    monkeypatch.setattr(formats, "TEXT_SEGMENT_BYTES", 5000)
+    monkeypatch.setattr(plain_text, "SEGMENT_BYTES", 5000)
     monkeypatch.setattr(formats, "MAX_SEGMENT_BYTES", 50_000)
     monkeypatch.setattr(stream, "MIX_BYTES", 50_000)
 

@@ -47,20 +47,15 @@ def test_byte_order_mark_selects_the_encoding(tmp_path: Path, name: str, encodin
     assert read(tmp_path) == [CHINESE]
 
 
-def test_cut_characters_and_a_stray_byte_are_tolerated(tmp_path: Path) -> None:
-    write_files(tmp_path, {"a": CHINESE.encode()[1:200], "b": b"\xe9" + CHINESE.encode()})
-    assert not Corpus.load(tmp_path).skipped
-
-
 @pytest.mark.parametrize(
     ("name", "content", "advice"),
     [
         ("a.txt", GERMAN.encode("latin-1"), "not UTF-8; convert it with `iconv"),
         ("a.txt.gz", CHINESE.encode("gbk"), "not UTF-8; convert it with `iconv"),
-        ("a.jsonl", '{"id": "7", "messages": [{"role": "user", "content": "Hi"}]}', "such as 'messages' .--column"),
+        ("a.jsonl", '{"id": "7", "dialog": [{"role": "user", "content": "Hi"}]}', "such as 'dialog' .--column"),
         ("a.json", '[{"input_ids": [1, 2]}]', "tokenized"),
         ("a.json", '[{"text": "cut', "not JSON"),
-        ("a.csv.gz", "text\none row\n", "must be converted"),
+        ("a.csv.gz", "body\none row\n", "such as 'body'"),
         ("a.parquet", "version https://git-lfs.github.com/spec/v1\noid sha256:0\n", "git lfs pull"),
         ("a.arrow", b"\xff\xff\xff\xff\x10\0\0\0cut", "damaged"),
     ],
@@ -101,18 +96,14 @@ def test_all_tables_give_the_same_rows(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["a.CSV", "a.tsv", "a.feather", "a.arrow"])
+@pytest.mark.parametrize("name", ["a.feather", "a.arrow"])
 def test_other_tables_are_refused_with_a_conversion_that_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     import pandas
 
     monkeypatch.chdir(tmp_path)
-    frame = pandas.DataFrame(ROWS)
-    if name in ("a.CSV", "a.tsv"):
-        frame.to_csv(name, sep="," if name == "a.CSV" else "\t")
-    else:
-        frame.to_feather(name)
+    pandas.DataFrame(ROWS).to_feather(name)
     with pytest.raises(DataError, match="must be converted") as refusal:
         read(name)
     command = str(refusal.value).split("`")[1]
@@ -170,7 +161,7 @@ def test_own_splits_are_respected(tmp_path: Path, names: tuple[str, str, str]) -
 
 @pytest.mark.parametrize(
     "names",
-    [("train.py", "test.py"), ("a.txt", "test.txt"), ("train.txt", "test.txt", "a.txt", "b.txt", "c.txt")],
+    [("train.py", "test.py"), ("a.txt", "contest.txt"), ("train.txt", "a.txt"), ("test_0.txt", "test_1.txt")],
 )
 def test_ordinary_files_are_not_taken_for_splits(tmp_path: Path, names: tuple[str, ...]) -> None:
     write_files(tmp_path, {name: name.ljust(99) for name in (*names, "README.md")})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import gc
 import gzip
 import io
@@ -11,6 +12,8 @@ import sys
 import tracemalloc
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
+from os.path import commonprefix
 from typing import Any
 
 import pyarrow as pa
@@ -18,10 +21,11 @@ import pytest
 from pyarrow import ipc, parquet
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data import formats, tables
+from spikemesh.lm.data import formats, parquet_pages, tables
+from spikemesh.lm.data.conversations import Conversation
 from spikemesh.lm.data.files import RangeFile
 from spikemesh.lm.data.formats import Survey
-from spikemesh.lm.data.tables import Row
+from spikemesh.lm.data.rows import Row
 from spikemesh.utils.files.parquet_header import read_page_header
 from tests.support.datasets import make_rows, to_json_lines
 
@@ -119,6 +123,7 @@ def understate_pages(data: bytes) -> bytes:
     return data.replace(varint, b"\x82\x80\x80\0")
 
 
+DELTAS = {"use_dictionary": False, "column_encoding": "DELTA_BYTE_ARRAY"}
 BOMBS: dict[str, Callable[[], bytes]] = {
     "blank lines.jsonl": lambda: repeat(b"", b"\n"),
     "blank lines in zstd.jsonl": lambda: repeat(b"", b"\n", "zstd"),
@@ -130,6 +135,11 @@ BOMBS: dict[str, Callable[[], bytes]] = {
     "nulls.parquet": lambda: to_parquet(pa.nulls(2_000_000, pa.string())),
     "list of nulls.parquet": lambda: to_parquet(in_one_list(pa.nulls(2_000_000, pa.string()))),
     "dictionary.parquet": lambda: to_parquet(refer_to_one_string(256), compression="zstd"),
+    "list of references.parquet": lambda: to_parquet(in_one_list(refer_to_one_string(256)), compression="zstd"),
+    "list of prefixes.parquet": lambda: to_parquet([["a" * 500_000] * 64], compression="zstd", **DELTAS),
+    "wide nulls.parquet": lambda: to_parquet(in_one_list(pa.nulls(256, pa.binary(500_000)))),
+    "blank lines.csv": lambda: repeat(b"text\n", b"\n"),
+    "tiny cells.csv": lambda: repeat(b"id,text\n", b","),
     "page.parquet": lambda: to_parquet(["a" * 20_000_000], compression="zstd"),
     "understated page.parquet": lambda: understate_pages(to_parquet(["a" * 20_000_000], compression="zstd")),
     "nulls.arrow": lambda: to_arrow(pa.nulls(1_000_000)),
@@ -192,12 +202,56 @@ def test_each_page_is_checked_once_wherever_a_read_ends(version: str, monkeypatc
         headers.append(read_page_header(stream))
         return headers[-1]
 
-    monkeypatch.setattr(formats, "read_page_header", read_and_record)
+    monkeypatch.setattr(parquet_pages, "read_page_header", read_and_record)
     for read_bytes in (50, 777, 1 << 20):
         monkeypatch.setattr(formats, "LARGE_READ_BYTES", read_bytes)
         headers.clear()
         assert read("a.parquet", bytes(sink.getvalue()), is_sample=False) == ([row.encode() for row in ROWS], None)
         assert [header.num_values for header in headers] == [10] * 30
+
+
+@pytest.mark.parametrize("codec", ["none", "snappy", "gzip", "brotli", "zstd", "lz4"])
+@pytest.mark.parametrize("version", ["1.0", "2.0"])
+@pytest.mark.parametrize("has_deltas", [False, True])
+def test_repeats_in_lists_are_measured_exactly(
+    codec: str, version: str, has_deltas: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With an estimate, one long turn among many short ones would get an ordinary file refused."""
+    rng = random.Random(0)
+    words = ["a" * rng.randrange(1, 50) + str(number) for number in range(300)] + ["b" * 9000]
+    items = [word for word in rng.choices(words, k=400) for _ in range(rng.choice([1, 1, 20]))][:2048]
+    lists = [items[start : start + 8] for start in range(0, len(items), 8)]
+    data = to_parquet(lists, compression=codec, data_page_version=version, **(DELTAS if has_deltas else {}))
+    repeats = [commonprefix(pair) for pair in pairwise(items)] if has_deltas else items  # noqa: RUF071
+    monkeypatch.setattr(formats, "LARGE_READ_BYTES", 777)
+    monkeypatch.setattr(parquet_pages, "MAX_REPEATED_BYTES", sum(map(len, repeats)))
+    assert read("a.parquet", data, is_sample=False) == (["\n".join(row).encode() for row in lists], None)
+    monkeypatch.setattr(parquet_pages, "MAX_REPEATED_BYTES", sum(map(len, repeats)) - 1)
+    rows, error = read("a.parquet", data, is_sample=False)
+    assert not rows and "smaller row groups" in str(error)
+
+
+GROWING: dict[str, Callable[[int], bytes]] = {
+    "rows.csv": lambda size: b"id,text\n" + b'1,"a\nb"\n' * size,
+    "columns.csv": lambda size: b"".join(b"c%d," % n for n in range(size)) + b"text\n" + b"a\n" * size,
+    "quotes.csv": lambda size: b"text\n" + b'"a" b\n' * size,
+    "keys.jsonl": lambda size: b"".join(b'{"text": "a", "c%d": 1}\n' % n for n in range(size)),
+    "turns.jsonl": lambda size: json.dumps({"text": [{"role": "a", "content": "b", "weight": 1}] * size}).encode(),
+    "groups.parquet": lambda size: to_parquet([["a", "b"]] * size, row_group_size=10),
+}
+
+
+@pytest.mark.parametrize("name", GROWING)
+def test_ten_times_the_input_takes_ten_times_the_calls(name: str) -> None:
+    def count_calls(size: int) -> int:
+        data = GROWING[name](size)
+        with cProfile.Profile() as profile:
+            rows, error = read(name, data, is_sample=False)
+        assert rows and error is None
+        return sum(entry.callcount for entry in profile.getstats())
+
+    count_calls(10)  # This imports modules.
+    assert count_calls(1000) <= 11 * count_calls(100)
 
 
 def test_footer_cannot_announce_a_million_columns() -> None:
@@ -224,5 +278,5 @@ def test_deep_conversation_is_skipped_long_before_the_limit_of_recursion(num_lev
     call = {"name": "f", "arguments": "[" * num_levels + "]" * num_levels}
     line = json.dumps({"text": [{"role": "assistant", "content": "a", "tool_calls": [call]}]})
     (row,), _ = read("a.jsonl", line.encode(), is_sample=False)
-    assert isinstance(row, tables.Conversation)
+    assert isinstance(row, Conversation)
     assert isinstance(row.render(lambda *_: b"text"), bytes) == is_used

@@ -41,7 +41,7 @@ def get_splits(files: tuple[DataFile, ...]) -> str:
         ("corpus validation.clean test", "", "corpus", "validation.clean"),
         ("train train_small", "", "train", ""),
         ("train validation", "::validation", "validation", ""),
-        ("test", "", "test", ""),
+        ("test", "::test", "test", ""),
     ],
 )
 def test_split_is_chosen(publish: Publish, splits: str, choice: str, train: str, validation: str) -> None:
@@ -51,7 +51,9 @@ def test_split_is_chosen(publish: Publish, splits: str, choice: str, train: str,
     assert get_splits(listing.validation) == validation
 
 
-@pytest.mark.parametrize(("splits", "choice"), [("en de", ""), ("train_sft train_gen", ""), ("train test", "::typo")])
+@pytest.mark.parametrize(
+    ("splits", "choice"), [("en de", ""), ("train_sft train_gen", ""), ("train test", "::typo"), ("test", "")]
+)
 def test_unclear_choice_lists_the_splits(publish: Publish, splits: str, choice: str) -> None:
     publish(splits)
     with pytest.raises(DataError, match=f"hf:{REPO}::SPLIT.*{splits.replace(' ', ', ')}"):

@@ -16,6 +16,7 @@ from spikemesh.errors import DataError
 from spikemesh.lm.data import Corpus, formats, listing, reader, tables
 from spikemesh.lm.data.files import RangeFile
 from spikemesh.lm.data.listing import PIECE_BYTES, DataFile, PieceTable
+from spikemesh.lm.data.rows import Row
 from spikemesh.utils.retry import Retrier
 from tests.support.datasets import (
     ENCODERS,
@@ -31,7 +32,7 @@ from tests.support.datasets import (
 ROWS = make_rows(range(3000))
 
 
-def read_range(data: bytes, name: str, offsets: range) -> list[tables.Row]:
+def read_range(data: bytes, name: str, offsets: range) -> list[Row]:
     file = RangeFile(lambda offset, num_bytes: data[offset : offset + num_bytes], len(data))
     return list(formats.iter_rows(file, name, offsets, "text"))
 

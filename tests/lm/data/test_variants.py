@@ -16,6 +16,7 @@ from pyarrow import parquet
 from spikemesh.errors import DataError
 from spikemesh.lm.data import Corpus, DocumentStream, formats, tables
 from spikemesh.lm.data.files import RangeFile
+from spikemesh.lm.data.rows import Row
 from spikemesh.lm.dataset_setup import describe_corpus
 from tests.support.datasets import ENCODERS, make_rows, to_json_lines, write_files
 
@@ -27,7 +28,7 @@ ZSTD = ENCODERS["a.jsonl.zst"]
 SKIPPABLE_FRAME = b"\x50\x2a\x4d\x18\4\0\0\0size"
 
 
-def iter_rows(name: str, data: bytes, offsets: slice = slice(None)) -> Iterator[tables.Row]:
+def iter_rows(name: str, data: bytes, offsets: slice = slice(None)) -> Iterator[Row]:
     file = RangeFile(lambda offset, num_bytes: data[offset : offset + num_bytes], len(data))
     return formats.iter_rows(file, name, range(len(data))[offsets], "text")
 
@@ -64,13 +65,13 @@ def test_text_that_only_resembles_a_format_stays_whole(name: str, text: bytes) -
 
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.parametrize("name", ["a.txt", "a.txt.gz"])
-@pytest.mark.parametrize("layout", [b"\n%s\n", b" %s\r\n", b"\n%s ", b"%s"])
+@pytest.mark.parametrize("layout", [b"\n%s\n", b" %s\r\n", b"\n%s ", b"%s", b" %s ", b"\r\n\r\n%s\r\n\r\n"])
 def test_separated_stories_are_documents_across_segments(name: str, layout: bytes) -> None:
     stories = [b"Once\n" * 50 + document for document in DOCUMENTS[:100]]
     data = b"".join(story + layout % b"<|endoftext|>" for story in stories)
     data = gzip.compress(data) if name.endswith(".gz") else data
     rows = [*iter_rows(name, data, slice(999)), *iter_rows(name, data, slice(999, None))]
-    assert [row.strip() for row in rows if isinstance(row, bytes)] == stories
+    assert rows == stories
 
 
 def test_row_of_a_table_is_not_separated() -> None:

@@ -16,18 +16,29 @@ import pyarrow as pa
 import pytest
 import torch
 from pyarrow import parquet
-from transformers import AutoTokenizer, GenerationConfig
+from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
 
 from spikemesh.errors import DataError, ModelMismatch
 from spikemesh.lm.data import Corpus, DocumentStream, TokenizedText, sample_batch, take_spaced_pieces
 from spikemesh.lm.data.documents import ConcatenatedText
+from spikemesh.lm.dataset_review import check_chat_tokens
 from spikemesh.lm.dataset_setup import make_run_dataset
 from spikemesh.lm.tokenizer.foreign import ModelTokenizer
+from spikemesh.lm.tokenizer.protocol import unmask
 from spikemesh.lm.train import DevicePlan
 from spikemesh.lm.train.evaluation import score_documents
 from spikemesh.lm.train.step import Batch, DeviceModel
 from spikemesh.models.new_run import choose_model
-from tests.models.transformers.tiny import IMAGE_TOKEN, STYLES, make_text, save_model, write_rows
+from tests.models.transformers.tiny import (
+    CHATML_TEMPLATE,
+    IMAGE_TOKEN,
+    STYLES,
+    edit_json,
+    make_text,
+    save_model,
+    write_rows,
+)
+from tests.support.datasets import LAYOUTS, MESSAGES
 
 pytestmark = pytest.mark.long
 
@@ -91,7 +102,7 @@ def check_stream(pair: Pair, documents: list[bytes], at_inference: list[list[int
     for sequence in sample_batch(text, seed=0, step=0, batch_size=40, seq_len=31):
         assert (passages == sequence[2:]).all(axis=1).any()
         if expected[0] < 0:
-            assert sequence[0] == expected[0]
+            assert sequence[0] == expected[0] != sequence[1]
             # The model must not learn that a text starts with whatever follows this BOS.
             assert sequence[1] < 0 or sequence[1] in [tokens[1] for tokens in at_inference]
 
@@ -159,11 +170,72 @@ def test_losses_and_gradient_count_only_the_answers(load: Callable[[str], Pair])
     assert score.num_bytes == sum(len(f" {turn['content']}</s>".encode()) for turn in chat[1::2])
 
 
-def test_token_beyond_the_embedding_is_left_out(load: Callable[[str], Pair]) -> None:
+def test_no_sequence_starts_with_two_bos(load: Callable[[str], Pair]) -> None:
+    tokenizer = load("llama").family.tokenizer
+    text = TokenizedText(ConcatenatedText([b"the", b"in a", b"a"]), tokenizer)
+    sequences = text.read(range(text.num_bytes), 6)
+    assert sequences.shape == (8, 6) and (sequences[:, 0] == ~tokenizer.end_of_text).all()
+    assert (sequences[:, 1] != ~tokenizer.end_of_text).all()
+
+
+def test_token_beyond_the_embedding_is_text_and_no_template_may_write_it(
+    load: Callable[[str], Pair], tmp_path: Path
+) -> None:
     family, library, _ = load("gemma")
-    before, image, after = library.encode(f"a{IMAGE_TOKEN}a", add_special_tokens=False)
-    assert image == family.vocab_size
-    assert family.tokenizer.encode(f"a{IMAGE_TOKEN}a").tolist() == [before, after]
+    assert library.convert_tokens_to_ids(IMAGE_TOKEN) == family.vocab_size
+    assert family.tokenizer.decode(family.tokenizer.encode(f"a{IMAGE_TOKEN}a")) == f"a{IMAGE_TOKEN}a".encode()
+
+    path = write_rows(tmp_path / "chats.jsonl", make_chats())
+    check_chat_tokens(Corpus.load(path, chat_template=family.chat_template), family.tokenizer)
+    template = "{% for turn in messages %}" + IMAGE_TOKEN + "{{ turn.content }}{% endfor %}"
+    tokenizer = ModelTokenizer({**family.files, "chat_template.jinja": template.encode()}, family.vocab_size)
+    with pytest.raises(DataError, match=f"{IMAGE_TOKEN}.*resize_token_embeddings"):
+        check_chat_tokens(Corpus.load(path, chat_template=tokenizer.render_chat), tokenizer)
+
+
+@pytest.mark.parametrize("has_generation_config", [False, True])
+def test_export_stops_at_the_token_that_ends_documents(tmp_path: Path, has_generation_config: bool) -> None:
+    source = tmp_path / "source"
+    save_model(source, "llama")
+    edit_json(source / "tokenizer_config.json", {"eos_token": "<sep>"})
+    if not has_generation_config:
+        (source / "generation_config.json").unlink()
+    family = choose_model(str(source), None, {}).family
+    *_, last = next(family.tokenizer.iter_blocks(b"the", 0, 99)).tokens
+    out = tmp_path / "out"
+    out.mkdir()
+    family.export(np.zeros(family.num_parameters, np.float32), out)
+    assert last != 2 and AutoModelForCausalLM.from_pretrained(out).generation_config.eos_token_id == [2, last]
+
+
+@pytest.mark.parametrize("has_blocks", [False, True])
+def test_answer_with_a_weight_of_zero_is_read_but_not_learned(
+    load: Callable[[str], Pair], tmp_path: Path, has_blocks: bool
+) -> None:
+    family, library, _ = load("qwen2")
+    tokenizer = family.tokenizer
+    if has_blocks:
+        tokenizer = ModelTokenizer({**family.files, "chat_template.jinja": CHATML_TEMPLATE.encode()}, family.vocab_size)
+    turns = [("user", "a"), ("assistant", "wrong"), ("user", "no"), ("assistant", "right")]
+    chat = [{"role": role, "content": text} for role, text in turns]
+    masks = [{"weight": 0}, {"weight": 0.0}, {"train": False}, {"loss_mask": 0}, {"masked": True}]
+    rows: list[Any] = [[chat[0], chat[1] | mask, *chat[2:]] for mask in masks]
+    rows.append([{"from": role, "value": text, "weight": int(text == "right")} for role, text in turns])
+    expected = library.apply_chat_template(chat)["input_ids"]
+    for assistant_only in (False, True):
+        template = partial(tokenizer.render_chat, assistant_only=assistant_only)
+        documents = list(DocumentStream(write_rows(tmp_path / "a.jsonl", rows), chat_template=template))
+        assert len(documents) == len(rows)
+        for tokens in map(tokenizer.encode, documents):
+            assert unmask(tokens).tolist() == expected and tokenizer.decode(tokens[tokens >= 0]) == b"right"
+
+
+def test_each_layout_of_an_example_has_the_librarys_text(load: Callable[[str], Pair], tmp_path: Path) -> None:
+    family, library, _ = load("qwen2")
+    path = tmp_path / "a.jsonl"
+    path.write_text("".join(json.dumps(row) + "\n" for row in LAYOUTS))
+    expected = library.apply_chat_template(MESSAGES, tokenize=False).encode()
+    assert list(DocumentStream(path, chat_template=family.chat_template)) == [expected] * len(LAYOUTS)
 
 
 def describe_tool(name: str, argument: str) -> dict[str, Any]:

@@ -16,7 +16,7 @@ import torch
 from pyarrow import parquet
 
 import spikemesh
-from spikemesh.lm.data import DocumentStream, formats
+from spikemesh.lm.data import DocumentStream, formats, plain_text
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import evaluate_loss
 from spikemesh.models.evaluation import Evaluation
@@ -84,6 +84,14 @@ def test_all_formats_give_the_same_result_and_keep_duplicates(run: Run, model: P
     assert code == 8 and "--column" in err
 
 
+def test_repeated_column_reads_all_of_them(run: Run, model: Path, tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_bytes(b"id;Frage;Antwort\r\n1;one, two;three\r\n")
+    (tmp_path / "a.txt").write_bytes(b"one, two\r\n\r\nthree")
+    table = run("eval", model, "--data", tmp_path / "a.csv", "--column", "Frage", "--column", "Antwort", "--json")[1]
+    assert table == run("eval", model, "--data", tmp_path / "a.txt", "--json")[1]
+    assert json.loads(table)["num_bytes"] == len("one, two\n\nthree")
+
+
 def test_output_and_skipped_files(run: Run, model: Path, tmp_path: Path) -> None:
     (tmp_path / f"x{ODD_LETTER}.bin").write_bytes(bytes(100))
     assert run("eval", model, "--data", tmp_path)[0] == run("eval", model, "--data", tmp_path / "nowhere")[0] == 8
@@ -106,8 +114,9 @@ def test_device_must_exist_and_suit_the_model(run: Run, model: Path, tmp_path: P
 
 @pytest.mark.long
 def test_memory_does_not_grow_with_the_data(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("TEXT_SEGMENT_BYTES", "MAX_LINE_REST_BYTES", "READ_BYTES"):
-        monkeypatch.setattr(formats, name, 16_384)
+    monkeypatch.setattr(formats, "READ_BYTES", 16_384)
+    for name in ("SEGMENT_BYTES", "MAX_LINE_REST_BYTES"):
+        monkeypatch.setattr(plain_text, name, 16_384)
     # tracemalloc does not see into the C runtime, so leaving it out only saves time.
     monkeypatch.setattr(Session, "score", lambda self, tokens: 0.0)
     runtime = Runtime(read_model(model))

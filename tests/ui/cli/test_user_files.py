@@ -10,6 +10,7 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 from spikemesh.checkpoint.hf.vocabulary import read_vocabulary
+from spikemesh.errors import StoreError
 from spikemesh.lm.presets import format_preset, load_preset
 from spikemesh.run.config.node_config import read_node_config
 from spikemesh.run.config.parsing import check_ticket_prefix
@@ -30,6 +31,15 @@ def test_options_and_presets_may_have_a_byte_order_mark(tmp_path: Path, encoding
     assert read_node_config(tmp_path).name == "Zoë"
     preset = write_as_on_windows(tmp_path / "preset.toml", format_preset("tiny", load_preset("tiny")), encoding)
     assert format_preset(preset, load_preset(preset)) == format_preset("tiny", load_preset("tiny"))
+
+
+def test_options_and_presets_in_another_encoding_are_refused_with_the_line(tmp_path: Path) -> None:
+    write_as_on_windows(tmp_path / "config.toml", 'relay = "none"\nname = "Jörg Weiß"\n', "cp1252")
+    with pytest.raises(StoreError, match=r"config\.toml.*line 2 is not UTF-8"):
+        read_node_config(tmp_path)
+    assert read_node_config(tmp_path, is_needed=lambda name: name != "name").name != "Jörg Weiß"
+    with pytest.raises(ValueError, match=r"preset\.toml: line 1 is not UTF-8"):
+        load_preset(write_as_on_windows(tmp_path / "preset.toml", "# Jörg", "cp1252"))
 
 
 @editor_encodings

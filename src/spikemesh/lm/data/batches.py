@@ -91,13 +91,13 @@ class TokenizedText:
     def _read_sequence(self, start: int, num_tokens: int) -> Tokens:
         block_bytes = max(1024, self.estimate_bytes(num_tokens) // 2)
         pieces = []
-        num_missing = num_tokens
+        num_missing = num_tokens + 1  # `begin_sequence` may drop one.
         while True:
             for tokens, _ in self._iter_blocks(start, block_bytes):
                 pieces.append(tokens[:num_missing])
                 num_missing -= len(pieces[-1])
                 if num_missing == 0:
-                    return begin_sequence(np.concatenate(pieces), self.tokenizer)
+                    return begin_sequence(np.concatenate(pieces), self.tokenizer)[:num_tokens]
             start = 0
 
     def _iter_blocks(self, start: int, block_bytes: int) -> Iterator[TokenBlock]:

@@ -18,8 +18,8 @@ from spikemesh.lm.data.files import DatasetFiles, Permissions, ReadLimitReached
 from spikemesh.lm.data.formats import Survey
 from spikemesh.lm.data.listing import DEFAULT_COLUMN, DataFile, FilePart, Folder, Listing
 from spikemesh.lm.data.reader import Document, PieceReader
+from spikemesh.lm.data.rows import JoinedList
 from spikemesh.lm.data.sources import list_dataset
-from spikemesh.lm.data.tables import JoinedList
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.utils.progress import SILENT, Progress
 from spikemesh.utils.retry import Retrier
@@ -68,6 +68,8 @@ class Corpus:
         has_tables: Whether the text depends on the column.
         empty_fraction: The fraction of the rows of tables that are null or empty.
         joined_sizes: The bytes of training text in each document that was joined from a long list.
+        unused: The names of the columns, and of the fields of turns, that are not read.
+        misencoded: A file that is not in UTF-8 and its problem, or "" if the sample has none.
     """
 
     listing: Listing
@@ -79,6 +81,8 @@ class Corpus:
     has_tables: bool = False
     empty_fraction: float = 0.0
     joined_sizes: Sequence[int] = ()
+    unused: Sequence[str] = ()
+    misencoded: str = ""
 
     @classmethod
     def load(
@@ -88,13 +92,16 @@ class Corpus:
         column: str = DEFAULT_COLUMN,
         min_bytes: int = 0,
         chat_template: ChatTemplate | None = None,
+        legacy: bool = False,
         progress: Progress = SILENT,
     ) -> Corpus:
         """List and sample a dataset that the user has named. `list_dataset` and `sample` describe the arguments."""
         progress.begin("listing the dataset", 0)
         listing, skipped = list_dataset(location, column)
         files = _open_own(listing)
-        return cls.sample(files, min_bytes=min_bytes, chat_template=chat_template, skipped=skipped, progress=progress)
+        return cls.sample(
+            files, min_bytes=min_bytes, chat_template=chat_template, legacy=legacy, skipped=skipped, progress=progress
+        )
 
     @classmethod
     def sample(
@@ -103,6 +110,7 @@ class Corpus:
         *,
         min_bytes: int = 0,
         chat_template: ChatTemplate | None = None,
+        legacy: bool = False,
         skipped: Mapping[str, str] = {},
         progress: Progress = SILENT,
     ) -> Corpus:
@@ -110,21 +118,24 @@ class Corpus:
 
         Args:
             min_bytes: The least training text to read, as far as the dataset and the limit of the download allow.
+            legacy: See `RunDataset.is_legacy`.
             skipped: The files that were left out of the listing, with the reason for each.
 
         Raises:
             DataError: If the dataset has no text, or if most of it is unusable.
         """
-        reader = PieceReader(files, chat_template=chat_template)
+        reader = PieceReader(files, chat_template=chat_template, legacy=legacy)
         sample = _read_sample(reader, min_bytes, SAMPLE_PIECES, progress)
         train = [part for document in sample.documents for part in reader.get_training_text(document)]
         train_text = ConcatenatedText(train)
         reasons = reader.skipped.describe()
+        misencoded = reader.skipped.misencoded
         held_out = sample.documents
         if files.listing.validation:
-            validation_reader = PieceReader(files, chat_template=chat_template, is_validation=True)
+            validation_reader = PieceReader(files, chat_template=chat_template, legacy=legacy, is_validation=True)
             held_out = _read_sample(validation_reader, 0, VALIDATION_PIECES, progress).documents
             reasons |= validation_reader.skipped.describe()
+            misencoded = misencoded or validation_reader.skipped.misencoded
         return cls(
             listing=files.listing,
             train_text=train_text,
@@ -135,6 +146,8 @@ class Corpus:
             has_tables=reader.has_tables,
             empty_fraction=reader.empty_fraction,
             joined_sizes=[train_bytes for text, train_bytes in sample.documents if isinstance(text, JoinedList)],
+            unused=sorted(reader.unused),
+            misencoded=misencoded,
         )
 
     @property

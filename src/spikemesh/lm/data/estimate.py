@@ -23,7 +23,7 @@ MIN_COMPRESSION = 0.001
 MAX_COMPRESSION_OVER_TYPICAL = 3
 """A run's admin states the size of the text. Without these bounds, a false size could make any traffic look free."""
 
-READ_FROM_START = ".gz", ".zst", ".zstd", ".arrow"
+READ_FROM_START = ".gz", ".zst", ".zstd", ".arrow", ".csv", ".tsv"
 """A segment of such a file can be reached only by downloading everything before it."""
 
 FOOTER_FRACTION = 0.0015

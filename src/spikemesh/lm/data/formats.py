@@ -16,39 +16,40 @@ Whatever is compressed or stored in columns is decoded under a `DecodingLimit`.
 from __future__ import annotations
 
 import codecs
-import copy
 import gzip
 import io
 import math
 import os
-import re
 import zlib
-from bisect import bisect_left, bisect_right, insort
+from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib.util import find_spec
 from itertools import accumulate, chain, islice
 from typing import IO, Any, NamedTuple, cast
 
 from spikemesh.errors import DataError, MissingPackage, SpikemeshError
-from spikemesh.lm.data.encoding import SAMPLE_BYTES, check_text
+from spikemesh.lm.data import plain_text
+from spikemesh.lm.data.csv_tables import iter_csv_rows
+from spikemesh.lm.data.encoding import HEAD_BYTES, REASON_NOT_UTF8, WrongEncoding, check_head
 from spikemesh.lm.data.files import RangeFile
 from spikemesh.lm.data.layout import get_suffix
+from spikemesh.lm.data.parquet_pages import Chunk, PageCheckingFile
+from spikemesh.lm.data.rows import Columns, Row, RowReader
 from spikemesh.lm.data.tables import (
-    MARK_COST,
+    BATCH_ROWS,
+    CSV_SUFFIXES,
     OBJECT_COST,
     DecodingLimit,
-    Row,
     check_table_format,
     has_json_lines,
     is_json,
     iter_batch_rows,
     iter_json_lines,
     iter_json_values,
-    list_read_columns,
+    select_columns,
 )
-from spikemesh.utils.files.parquet_header import read_page_header
 from spikemesh.utils.files.text import find_bom_encoding
 from spikemesh.utils.retry import Stopped
 
@@ -65,20 +66,6 @@ PYARROW_SUFFIXES = (".parquet", ".arrow", ".zst", ".zstd")
 BAD_END_MESSAGES = ("Compressed file ended", "Truncated compressed", "Not a gzipped file", "Unknown frame descriptor")
 """How gzip and pyarrow report a file that is cut short or has bytes appended. Neither harms the rows before."""
 
-TEXT_SEGMENT_BYTES = 1 << 20
-MAX_LINE_REST_BYTES = 16 << 10
-"""A segment of plain text is extended by at most this much to reach a separator or the end of a line."""
-
-SEPARATOR = re.compile(
-    rb"""<\|endoftext\|> (?:
-        [ \t\r]* (?:\n|\Z)         # at the end of a line,
-        | (?<=^<\|endoftext\|>)    # at its start,
-        | (?=[\w\x80-\xff])        # or directly before a word
-    )""",
-    re.MULTILINE | re.VERBOSE,
-)
-"""Ends a document in plain text. Source code and prose that only mention the marker stay whole."""
-
 MAX_SEGMENT_BYTES = 64 << 20
 MAX_DECODED_SEGMENT_BYTES = 256 << 20
 """A segment is cut if it is larger than the first of these, or is known to decode to more than the second."""
@@ -86,8 +73,6 @@ MAX_DECODED_SEGMENT_BYTES = 256 << 20
 READ_BYTES = 1 << 20
 LARGE_READ_BYTES = 4 << 20
 """Each read is a request. Large reads need fewer of them, but fetch more beyond the end of a range."""
-BATCH_ROWS = 256
-PAGE_HEADER_READ_BYTES = 256
 
 MAX_FOOTER_LIST_ITEMS = 100_000
 """The most row groups or columns of Parquet. pyarrow fills 700 bytes for each column that a footer announces."""
@@ -101,31 +86,37 @@ class Survey:
         windows: Disjoint ranges of bytes. About as many bytes are decoded, as close to them as is cheap.
         num_covered_bytes: How much of the file the rows of those windows stand for. It grows before they are yielded.
         is_table: Whether the file has columns. This is also set if there are no windows.
+        unused: The names of the columns that are not read. Likewise.
     """
 
     windows: Sequence[range] = ()
     num_covered_bytes: float = 0
     is_table: bool = False
+    unused: set[str] = field(default_factory=set)
 
     @property
     def num_window_bytes(self) -> int:
         return sum(map(len, self.windows))
 
 
-def iter_rows(file: RangeFile, name: str, offsets: range, column: str, survey: Survey | None = None) -> Iterator[Row]:
+def iter_rows(
+    file: RangeFile, name: str, offsets: range, column: str, survey: Survey | None = None, *, legacy: bool = False
+) -> Iterator[Row]:
     """Yield the documents of the segments that start at `offsets`.
 
     Args:
         name: The file's name. Its extension helps to tell JSON from plain text. Otherwise the content decides.
-        column: The column of a table that holds the text.
+        column: The column of a table that holds the text, or several with commas between them.
         survey: If it has windows, they replace `offsets`.
+        legacy: See `RunDataset.is_legacy`.
 
     Raises:
         DataError: If the rest of the range cannot be used. The message has only the reason, and not the file's name.
         MissingPackage: If the format needs pyarrow, and that is not installed.
     """
     survey = survey or Survey()
-    head = file.read_at(0, SAMPLE_BYTES)
+    rows = RowReader(column, survey.unused, legacy=legacy)
+    head = file.read_at(0, HEAD_BYTES)
     suffix = get_suffix(name)
     check_table_format(suffix, head)
     try:
@@ -133,20 +124,24 @@ def iter_rows(file: RangeFile, name: str, offsets: range, column: str, survey: S
             file = _load_into_memory(file)
             _verify_checksums(file, head)
         if head.startswith(PARQUET_MAGIC):
-            yield from _iter_parquet(_PageCheckingFile(file), offsets, column, survey)
-        elif head.startswith((*COMPRESSION_MAGICS, ARROW_STREAM_MAGIC)) or find_bom_encoding(head):
-            yield from _iter_from_start(file, head, suffix, offsets, column, survey)
+            yield from _iter_parquet(PageCheckingFile(file), offsets, rows, survey)
+        elif (
+            head.startswith((*COMPRESSION_MAGICS, ARROW_STREAM_MAGIC))
+            or find_bom_encoding(head)
+            or suffix in CSV_SUFFIXES
+        ):
+            yield from _iter_from_start(file, head, suffix, offsets, rows, survey)
         else:
-            check_text(head)
+            check_head(head)
             if not is_json(suffix, head):
-                yield from _iter_plain_text(file, offsets, survey)
+                yield from _iter_plain_text(file, plain_text.TextSplitter(suffix, legacy=legacy), offsets, survey)
             elif has_json_lines(suffix, head):
                 survey.is_table = True
                 for window in survey.windows or [offsets]:
                     survey.num_covered_bytes += len(window)
-                    yield from _iter_json_lines_at(file, window, column)
+                    yield from _iter_json_lines_at(file, window, rows)
             else:
-                yield from _iter_from_start(file, head, suffix, offsets, column, survey)
+                yield from _iter_from_start(file, head, suffix, offsets, rows, survey)
     except (SpikemeshError, Stopped):
         raise
     except Exception as error:  # A damaged file can make pyarrow raise almost any of the built-in exceptions.
@@ -161,7 +156,9 @@ def _explain_failure(error: Exception, file: RangeFile) -> DataError:
             "limit is 128 MiB; compress it again with `zstd -dc --long=31 OLD | zstd -o NEW`"
         )
     if isinstance(error, UnicodeDecodeError):
-        return DataError(f"not {error.encoding.upper()} before byte {file.tell()}; convert it to UTF-8 with `iconv`")
+        if error.encoding == "utf-8":
+            return WrongEncoding(REASON_NOT_UTF8)
+        return WrongEncoding(f"not {error.encoding.upper()} before byte {file.tell()}; save it as UTF-8 in an editor")
     if isinstance(error, RecursionError):
         return DataError(f"a row before byte {file.tell()} is nested too deeply")
     return DataError(f"damaged before byte {file.tell()} ({error}); download or copy it again")
@@ -222,52 +219,19 @@ def widen_to_large_segments(offsets: range, file_bytes: int) -> range:
     return range(file_bytes * segments.start // num_segments, file_bytes * segments.stop // num_segments)
 
 
-def _iter_plain_text(file: RangeFile, offsets: range, survey: Survey) -> Iterator[Row]:
-    first = math.ceil(offsets.start / TEXT_SEGMENT_BYTES) * TEXT_SEGMENT_BYTES
-    starts = list(range(first, offsets.stop, TEXT_SEGMENT_BYTES))
+def _iter_plain_text(
+    file: RangeFile, splitter: plain_text.TextSplitter, offsets: range, survey: Survey
+) -> Iterator[Row]:
+    size = plain_text.SEGMENT_BYTES
+    starts = list(range(math.ceil(offsets.start / size) * size, offsets.stop, size))
     if survey.windows:  # A sample has whole segments, so that its documents are those of the workers.
-        places = [place for window in survey.windows for place in window[::TEXT_SEGMENT_BYTES]]
-        starts = [place - place % TEXT_SEGMENT_BYTES for place in places]
+        starts = [place - place % size for window in survey.windows for place in window[::size]]
     for offset in dict.fromkeys(starts):
-        survey.num_covered_bytes += min(TEXT_SEGMENT_BYTES, file.num_bytes - offset)
-        data = file.read_at(offset, TEXT_SEGMENT_BYTES + MAX_LINE_REST_BYTES)
-        start = _find_segment_end(data, 0) if offset else 0
-        yield from _split_documents(data[start : _find_segment_end(data, TEXT_SEGMENT_BYTES)])
+        survey.num_covered_bytes += min(size, file.num_bytes - offset)
+        yield from splitter.read_segment(file, offset)
 
 
-def _iter_streamed_text(stream: IO[bytes]) -> Iterator[Row]:
-    rest = b""
-    while data := rest + stream.read(TEXT_SEGMENT_BYTES + MAX_LINE_REST_BYTES - len(rest)):
-        end = _find_segment_end(data, TEXT_SEGMENT_BYTES)
-        yield from _split_documents(data[:end])
-        rest = data[end:]
-
-
-def _find_segment_end(data: bytes, offset: int) -> int:
-    """Return the offset after the next separator or else newline, or `offset` itself if both are too far away."""
-    # The segments on both sides look at exactly these bytes, so they agree.
-    rest = data[offset : offset + MAX_LINE_REST_BYTES]
-    if separator := SEPARATOR.search(rest):
-        return offset + separator.end()
-    return offset + rest.find(b"\n") + 1
-
-
-def _split_documents(text: bytes) -> Sequence[Row]:
-    """Return the documents in a segment of plain text, or the reason why it is not text."""
-    middle = len(text) // 2
-    try:
-        check_text(text[:SAMPLE_BYTES])
-        if len(text) > SAMPLE_BYTES:
-            check_text(text[middle : middle + SAMPLE_BYTES])
-    except DataError as error:
-        return [error]
-    documents = SEPARATOR.split(text)
-    if len(documents) == 1:
-        return documents
-    return [document for document in documents if document.strip()]
-
-
-def _iter_json_lines_at(file: RangeFile, offsets: range, column: str) -> Iterator[Row]:
+def _iter_json_lines_at(file: RangeFile, offsets: range, rows: RowReader) -> Iterator[Row]:
     """Yield the rows of the lines that start at `offsets`."""
     stream = io.BufferedReader(file, READ_BYTES)
     stream.seek(max(0, offsets.start - 1))
@@ -275,22 +239,22 @@ def _iter_json_lines_at(file: RangeFile, offsets: range, column: str) -> Iterato
     while not is_at_line_start and stream.tell() < offsets.stop:  # Skip the end of a line that has started earlier.
         rest = stream.readline(READ_BYTES)
         is_at_line_start = rest.endswith(b"\n") or not rest
-    yield from iter_json_lines(stream, column, stream.tell(), offsets.stop)
+    yield from iter_json_lines(stream, rows, stream.tell(), offsets.stop)
     stream.detach()  # It would close the file, of which a sample reads further windows.
 
 
 def _iter_from_start(
-    file: RangeFile, head: bytes, suffix: str, offsets: range, column: str, survey: Survey
+    file: RangeFile, head: bytes, suffix: str, offsets: range, rows: RowReader, survey: Survey
 ) -> Iterator[Row]:
     """Read a file that can be decoded only from its start. A row belongs to the offset that decoding has reached."""
     if survey.windows:
-        yield from _sample_start(file, head, suffix, column, survey)
+        yield from _sample_start(file, head, suffix, rows, survey)
         return
     owned = widen_to_large_segments(offsets, file.num_bytes)
     if not owned:
         return
     source = io.BufferedReader(file, LARGE_READ_BYTES)
-    for row in _iter_stream(source, head, suffix, column, survey, DecodingLimit(owned.stop)):
+    for row in _iter_stream(source, head, suffix, rows, survey, DecodingLimit(owned.stop)):
         last_offset = source.tell() - 1
         if last_offset >= owned.stop:
             return
@@ -298,14 +262,14 @@ def _iter_from_start(
             yield row
 
 
-def _sample_start(file: RangeFile, head: bytes, suffix: str, column: str, survey: Survey) -> Iterator[Row]:
+def _sample_start(file: RangeFile, head: bytes, suffix: str, rows: RowReader, survey: Survey) -> Iterator[Row]:
     """Decode as much of a file's start as all of its windows have, and at least one row."""
     source = io.BufferedReader(file, READ_BYTES)
     num_wanted_bytes = survey.num_window_bytes
     # Decoders read ahead, and that of Arrow takes in a whole batch before its first row.
     ahead_bytes = MAX_SEGMENT_BYTES if head.startswith(ARROW_STREAM_MAGIC) else READ_BYTES
     limit = DecodingLimit(min(file.num_bytes, num_wanted_bytes + ahead_bytes))
-    for row in _iter_stream(source, head, suffix, column, survey, limit):
+    for row in _iter_stream(source, head, suffix, rows, survey, limit):
         # Decoders read ahead. Only when one reads again have the rows so far used up what it had read before.
         if source.tell() > survey.num_covered_bytes >= num_wanted_bytes:
             return
@@ -314,24 +278,27 @@ def _sample_start(file: RangeFile, head: bytes, suffix: str, column: str, survey
 
 
 def _iter_stream(
-    source: IO[bytes], head: bytes, suffix: str, column: str, survey: Survey, limit: DecodingLimit
+    source: IO[bytes], head: bytes, suffix: str, rows: RowReader, survey: Survey, limit: DecodingLimit
 ) -> Iterator[Row]:
     if head.startswith(ARROW_STREAM_MAGIC):
         survey.is_table = True
         batches = _import_pyarrow("an Arrow file").ipc.open_stream(source)
-        yield from iter_batch_rows(batches, column, limit)
+        yield from iter_batch_rows(batches, select_columns(batches.schema, rows), rows, limit)
         return
-    stream = io.BufferedReader(_Utf8Stream(_decompress(source, head), limit), SAMPLE_BYTES)
+    stream = io.BufferedReader(_Utf8Stream(_decompress(source, head), limit), HEAD_BYTES)
     head = stream.peek()
-    check_text(head)
-    survey.is_table = is_json(suffix, head)
+    check_head(head)
+    survey.is_table = suffix in CSV_SUFFIXES or is_json(suffix, head)
+    decoded: Iterator[Row]
     if not survey.is_table:
-        rows = _iter_streamed_text(stream)
+        decoded = plain_text.TextSplitter(suffix, legacy=rows.legacy).iter_stream(stream)
+    elif suffix in CSV_SUFFIXES:
+        decoded = iter_csv_rows(stream, suffix, rows)
     elif has_json_lines(suffix, head):
-        rows = iter_json_lines(stream, column)
+        decoded = iter_json_lines(stream, rows)
     else:
-        rows = iter_json_values(stream, column)
-    for row in rows:
+        decoded = iter_json_values(stream, rows)
+    for row in decoded:
         limit.spend(OBJECT_COST)
         yield row
 
@@ -344,8 +311,8 @@ class _Utf8Stream(io.RawIOBase):
 
     def __init__(self, source: IO[bytes], limit: DecodingLimit) -> None:
         self._limit = limit
-        head = source.read(SAMPLE_BYTES)
-        self._blocks: Iterator[bytes] = chain([head], iter(lambda: source.read(SAMPLE_BYTES), b""))
+        head = source.read(HEAD_BYTES)
+        self._blocks: Iterator[bytes] = chain([head], iter(lambda: source.read(HEAD_BYTES), b""))
         if encoding := find_bom_encoding(head):
             self._blocks = (text.encode() for text in codecs.iterdecode(self._blocks, encoding))
         self._rest = b""
@@ -362,57 +329,7 @@ class _Utf8Stream(io.RawIOBase):
         return True
 
 
-class _NextPage(NamedTuple):
-    """Where a column of Parquet continues, and how many of its values are still to come."""
-
-    offset: int
-    num_values: int
-
-
-class _PageCheckingFile(RangeFile):
-    """Passes reads on to a Parquet file, and raises an exception if they contain the header of too costly a page.
-
-    pyarrow allocates whatever a header claims, which can be 2 GB regardless of the footer.
-    """
-
-    def __init__(self, file: RangeFile) -> None:
-        super().__init__(self._read_and_check, file.num_bytes)
-        self._file = file
-        self._next_pages: list[_NextPage] = []  # They are sorted.
-        self._limit = DecodingLimit(0)
-
-    def watch(self, chunks: Iterable[Any], limit: DecodingLimit) -> None:
-        """Check the pages of these column chunks from now on. Together, they may cost what remains of `limit`."""
-        self._limit = copy.copy(limit)  # The caller counts the decoded rows, which must not count twice.
-        self._next_pages = []
-        for chunk in chunks:
-            starts_with_dictionary = 0 < (chunk.dictionary_page_offset or 0) < chunk.data_page_offset
-            offset = chunk.dictionary_page_offset if starts_with_dictionary else chunk.data_page_offset
-            insort(self._next_pages, _NextPage(offset, chunk.num_values))
-
-    def _read_and_check(self, offset: int, num_bytes: int) -> bytes:
-        self._file.seek(offset + num_bytes)  # An error names the position before which the damage lies.
-        data = self._file.read_at(offset, num_bytes)
-
-        def read_header_part(start: int, size: int) -> bytes:
-            """Only a header that continues after `data` needs another request."""
-            return data[start - offset : start - offset + size] or self._file.read_at(start, size)
-
-        stream = io.BufferedReader(RangeFile(read_header_part, self.num_bytes), PAGE_HEADER_READ_BYTES)
-        index = bisect_left(self._next_pages, offset, key=lambda page: page.offset)
-        while index < len(self._next_pages) and self._next_pages[index].offset < offset + len(data):
-            page = self._next_pages.pop(index)
-            if page.num_values <= 0:
-                continue
-            stream.seek(page.offset)
-            header = read_page_header(stream)
-            self._limit.spend(max(header.stored_bytes, header.decoded_bytes) + MARK_COST * header.num_values)
-            num_values = page.num_values if header.is_dictionary else page.num_values - header.num_values
-            insort(self._next_pages, _NextPage(stream.tell() + header.stored_bytes, num_values))
-        return data
-
-
-def _iter_parquet(file: _PageCheckingFile, offsets: range, column: str, survey: Survey) -> Iterator[Row]:
+def _iter_parquet(file: PageCheckingFile, offsets: range, rows: RowReader, survey: Survey) -> Iterator[Row]:
     _import_pyarrow("a Parquet file")
     from pyarrow import parquet
 
@@ -426,6 +343,7 @@ def _iter_parquet(file: _PageCheckingFile, offsets: range, column: str, survey: 
         page_checksum_verification=True,
         thrift_container_size_limit=MAX_FOOTER_LIST_ITEMS,
     )
+    selection = _select(table, rows)
     groups = [table.metadata.row_group(number) for number in range(table.num_row_groups)]
 
     # The row groups are assumed to fill the file in proportion to their decoded sizes. Positions are multiplied by the
@@ -434,7 +352,7 @@ def _iter_parquet(file: _PageCheckingFile, offsets: range, column: str, survey: 
     total = sum(sizes)
     if survey.windows:
         ends = [file.num_bytes * end // total for end in accumulate(sizes)]
-        yield from _sample_row_groups(file, table, [0, *ends], column, survey)
+        yield from _sample_row_groups(file, table, [0, *ends], selection, rows, survey)
         return
     scaled_offsets = range(offsets.start * total, offsets.stop * total)
     limit = DecodingLimit(len(offsets))
@@ -449,44 +367,65 @@ def _iter_parquet(file: _PageCheckingFile, offsets: range, column: str, survey: 
             limit.extend(math.ceil(stored_bytes))
             first_row = group.num_rows * segments.start // num_segments
             end_row = group.num_rows * segments.stop // num_segments
-            yield from islice(_iter_row_group(file, table, number, column, BATCH_ROWS, limit), first_row, end_row)
+            yield from islice(
+                _iter_row_group(file, table, number, selection, rows, BATCH_ROWS, limit), first_row, end_row
+            )
 
 
-def _list_columns(table: Any, column: str) -> list[str]:
-    """Return the columns that are downloaded. Without the one for the text, those are all."""
+class _Selection(NamedTuple):
+    """What is downloaded of a Parquet file. Without the columns for the text, that is everything.
+
+    Attributes:
+        leaves: The numbers of the arrays in which those columns are stored. A nested column has several.
+    """
+
+    columns: Columns | None
+    names: list[str]
+    leaves: list[int]
+
+
+def _select(table: Any, rows: RowReader) -> _Selection:
     schema = table.schema_arrow
-    return list_read_columns(schema, column) if column in schema.names else list(schema.names)
+    columns = select_columns(schema, rows)
+    names = list(schema.names) if columns is None else columns.names
+    wanted = set(names)
+    leaves = [index for index, path in enumerate(table.reader.column_paths) if path[0] in wanted]
+    return _Selection(columns, names, leaves)
 
 
-def _list_chunks(table: Any, number: int, columns: list[str]) -> list[Any]:
-    """Return the metadata of the parts of a row group that hold these columns."""
-    indices = [index for index, path in enumerate(table.reader.column_paths) if path[0] in columns]
-    if not indices:
+def _list_chunks(table: Any, number: int, leaves: list[int]) -> list[Chunk]:
+    """Return the metadata of the parts of a row group that hold these leaves."""
+    if not leaves:
         raise DataError("a Parquet file without any values in its columns")
     # `group.column` aborts the whole process if the metadata is invalid. The reader checks the same, but raises an
     # exception. With a batch of no rows, it downloads and decodes nothing.
-    next(table.reader.iter_batches(0, [number], indices, use_threads=False), None)
+    next(table.reader.iter_batches(0, [number], leaves, use_threads=False), None)
     group = table.metadata.row_group(number)
-    return [group.column(index) for index in indices]
+    return [Chunk(group.column(index), table.schema.column(index)) for index in leaves]
 
 
 def _iter_row_group(
-    file: _PageCheckingFile, table: Any, number: int, column: str, max_batch_rows: int, limit: DecodingLimit
+    file: PageCheckingFile,
+    table: Any,
+    number: int,
+    selection: _Selection,
+    rows: RowReader,
+    max_batch_rows: int,
+    limit: DecodingLimit,
 ) -> Iterator[Row]:
     # pyarrow decodes a whole batch before its cost can be counted, so that is first estimated from the footer.
-    columns = _list_columns(table, column)
-    chunks = _list_chunks(table, number, columns)
-    page_bytes = sum(chunk.total_uncompressed_size for chunk in chunks)
-    limit.check(page_bytes + MARK_COST * sum(chunk.num_values for chunk in chunks))
+    chunks = _list_chunks(table, number, selection.leaves)
+    page_bytes = sum(chunk.metadata.total_uncompressed_size for chunk in chunks)
+    limit.check(page_bytes + sum(chunk.value_cost * chunk.metadata.num_values for chunk in chunks))
     file.watch(chunks, limit)
     # All rows may refer to one string that fills the pages.
     batch_rows = max(1, min(max_batch_rows, limit.remaining // max(1, page_bytes)))
-    batches = table.iter_batches(batch_rows, row_groups=[number], columns=columns, use_threads=False)
-    return iter_batch_rows(batches, column, limit)
+    batches = table.iter_batches(batch_rows, row_groups=[number], columns=selection.names, use_threads=False)
+    return iter_batch_rows(batches, selection.columns, rows, limit)
 
 
 def _sample_row_groups(
-    file: _PageCheckingFile, table: Any, starts: list[int], column: str, survey: Survey
+    file: PageCheckingFile, table: Any, starts: list[int], selection: _Selection, rows: RowReader, survey: Survey
 ) -> Iterator[Row]:
     """Yield the first rows of each row group that a window touches. `starts` has their offsets, and the file's end."""
     wanted_bytes = Counter[int]()
@@ -500,11 +439,13 @@ def _sample_row_groups(
         group = table.metadata.row_group(number)
         group_bytes = starts[number + 1] - starts[number]
         # Only the text column is downloaded, so a table with large further columns can give more rows.
-        chunks = _list_chunks(table, number, _list_columns(table, column))
-        column_bytes = sum(chunk.total_compressed_size for chunk in chunks)
+        chunks = _list_chunks(table, number, selection.leaves)
+        column_bytes = sum(chunk.metadata.total_compressed_size for chunk in chunks)
         num_rows = max(1, math.ceil(group.num_rows * num_bytes / max(1, min(column_bytes, group_bytes))))
         limit.extend(group_bytes)
-        for row in islice(_iter_row_group(file, table, number, column, min(num_rows, BATCH_ROWS), limit), num_rows):
+        for row in islice(
+            _iter_row_group(file, table, number, selection, rows, min(num_rows, BATCH_ROWS), limit), num_rows
+        ):
             survey.num_covered_bytes += group_bytes / group.num_rows
             yield row
 

@@ -146,6 +146,8 @@ def _assign_splits(
         chosen = for_training or not_held_out or list(purposes)
         if len(chosen) > 1:
             raise DataError("the dataset has several splits, and none is named 'train'.", hint=hint)
+        if held_out.keys() & chosen:
+            raise DataError(f"the dataset has only the split {chosen[0]!r}, which is not for training.", hint=hint)
 
     splits = dict[str, str]()
     for name in chosen:

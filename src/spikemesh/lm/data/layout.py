@@ -58,22 +58,20 @@ def find_split_word(name: str) -> str | None:
     return splits[-1] if splits else None
 
 
-def is_named_as_held_out(name: str) -> bool:
-    """Return whether a file has just the name of a validation or test split, with or without a shard's number."""
-    stem = PurePosixPath(name.lower()).name.partition(".")[0]
-    word = re.sub(r"[-_]\d+(-of-\d+)?$", "", stem)
-    return get_suffix(name) in DATA_SUFFIXES and SPLITS_BY_WORD.get(word) in (VALIDATION, TEST)
-
-
 def find_splits(sizes: Mapping[str, int]) -> dict[str, str]:
     """Map file names to splits, given each file's size. Return an empty dict if the dataset has no splits.
 
-    A dataset has splits if it has a training split and another one, and if they hold most of its bytes.
+    A file that is named as test or validation data is never trained on, unless the user has chosen only that split.
+    Files whose names say nothing are for training, unless the named ones include a training split and most bytes.
     """
-    splits = {name: split for name in sizes if (split := find_split(name))}
-    has_most_bytes = 2 * sum(sizes[name] for name in splits) > sum(sizes[n] for n in sizes if not is_description(n))
-    has_train_and_other = {TRAIN} < set(splits.values())
-    return splits if has_most_bytes and has_train_and_other else {}
+    names = [name for name in sizes if not is_description(name)]
+    splits = {name: split for name in names if (split := find_split(name))}
+    kinds = set(splits.values())
+    if kinds <= {TRAIN} or (len(kinds) == 1 and len(splits) == len(names)):
+        return {}
+    if TRAIN in kinds and 2 * sum(sizes[name] for name in splits) > sum(sizes[name] for name in names):
+        return splits
+    return dict.fromkeys(names, TRAIN) | splits
 
 
 def find_unused(sizes: Mapping[str, int], splits: Mapping[str, str], *, for_scoring: bool) -> dict[str, str]:

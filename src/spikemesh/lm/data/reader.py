@@ -15,12 +15,14 @@ from typing import NamedTuple
 from blake3 import blake3
 
 from spikemesh.errors import DataError, DataUnavailable, MissingPackage
-from spikemesh.lm.data.encoding import NotText
+from spikemesh.lm.data.conversations import CheckedTemplate, Conversation
+from spikemesh.lm.data.encoding import NotText, WrongEncoding
 from spikemesh.lm.data.files import DatasetFiles
 from spikemesh.lm.data.formats import Survey, iter_rows, widen_to_large_segments
 from spikemesh.lm.data.layout import is_description
 from spikemesh.lm.data.listing import HASH_PIN, HELD_OUT_PERCENT, DataFile, Excluded, FilePart, Folder, PieceTable
-from spikemesh.lm.data.tables import BrokenArray, Conversation
+from spikemesh.lm.data.rows import note_unused
+from spikemesh.lm.data.tables import BrokenArray
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.utils.http import Unreadable
 from spikemesh.utils.units import format_count
@@ -67,14 +69,18 @@ class Skipped:
         num_rows_by_file: The same, by the name of the file.
         files: The reason for each file that was skipped, entirely or from some point on.
         examples: The first few problems, by the name of the file.
+        misencoded: The first file with text in another encoding than UTF-8, and the problem.
     """
 
     num_rows: int = 0
     num_rows_by_file: Counter[str] = field(default_factory=Counter)
     files: dict[str, str] = field(default_factory=dict)
     examples: dict[str, DataError] = field(default_factory=dict)
+    misencoded: str = ""
 
     def add_example(self, name: str, error: DataError) -> None:
+        if isinstance(error, WrongEncoding) and not self.misencoded:
+            self.misencoded = f"{name}: {error.problem}"
         # Files that are not text need no action, so they leave room for the problems that do.
         limit = MAX_LISTED_PROBLEMS // 2 if isinstance(error, NotText) else MAX_LISTED_PROBLEMS
         if len(self.examples) < limit:
@@ -143,12 +149,14 @@ class PieceReader:
         excluded: The text of the run's validation set. A worker's own dataset may have it anywhere.
         scratch_folder: Where to download files that are pinned by their hash. None is the system's temporary folder.
         chat_template: Renders conversations. Without one, each turn becomes `ROLE: TEXT`.
+        legacy: See `RunDataset.is_legacy`.
 
     Attributes:
         table: The pieces.
         skipped: What was skipped since this object was created.
         has_conversations: Whether any row so far was a conversation.
         has_tables: Whether any text so far came from a column.
+        unused: The names of the columns, and of the fields of turns, that are in no text so far.
     """
 
     def __init__(
@@ -159,6 +167,7 @@ class PieceReader:
         excluded: Iterable[Excluded] = (),
         scratch_folder: Path | None = None,
         chat_template: ChatTemplate | None = None,
+        legacy: bool = False,
     ) -> None:
         self.files = files
         self.table = PieceTable(files.listing.validation if is_validation else files.listing.train)
@@ -166,7 +175,9 @@ class PieceReader:
         self.skipped = Skipped()
         self.has_conversations = False
         self.has_tables = False
-        self._chat_template = chat_template
+        self.unused = set[str]()
+        self._chat_template = chat_template if legacy or chat_template is None else CheckedTemplate(chat_template)
+        self._legacy = legacy
         self._is_validation = is_validation
         self._scratch_folder = scratch_folder
         self._usability = _Usability()
@@ -259,13 +270,15 @@ class PieceReader:
         num_rows = 0
         num_good_rows = 0
         num_empty_rows = 0
+        survey.unused = self.unused
         try:
             with self.files.open(file, self._scratch_folder) as opened:
-                for row in iter_rows(opened, file.path, offsets, self.files.listing.column, survey):
+                for row in iter_rows(
+                    opened, file.path, offsets, self.files.listing.column, survey, legacy=self._legacy
+                ):
                     is_rendered = isinstance(row, Conversation) and self._chat_template is not None
                     if isinstance(row, Conversation):
-                        self.has_conversations = True
-                        row = row.render(self._chat_template) if self._chat_template else row.plain_text
+                        row = self._render(row)
                     if isinstance(row, DataError):
                         self.skipped.num_rows += 1
                         self.skipped.num_rows_by_file[file.name] += 1
@@ -296,6 +309,14 @@ class PieceReader:
             num_rows -= num_empty_rows
         if not is_description(file.path):  # A long README must not hide that the data beside it is unusable.
             self._usability.add_rows(len(offsets), num_rows, num_good_rows)
+
+    def _render(self, conversation: Conversation) -> bytes | DataError:
+        self.has_conversations = True
+        template = self._chat_template
+        text = conversation.plain_text if template is None else conversation.render(template, legacy=self._legacy)
+        if isinstance(text, bytes):
+            note_unused(self.unused, conversation.find_left_out(text, is_rendered=template is not None))
+        return text
 
     def _skip_file(self, file: DataFile, reason: DataError) -> None:
         self.skipped.files[file.name] = reason.problem

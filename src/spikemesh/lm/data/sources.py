@@ -31,7 +31,7 @@ def list_dataset(location: str | Path | None, column: str = DEFAULT_COLUMN, *, f
     Args:
         location: A local path, `hf:OWNER/NAME[:CONFIG[:SPLIT]]`, or URLs and patterns of them, separated by
             whitespace. None stands for the source code of Python's standard library.
-        column: The column of a table that holds the text.
+        column: The column of a table that holds the text, or several with commas between them.
         for_scoring: If the dataset has splits, list its test split, or else its validation split, as `Listing.train`.
 
     Raises:
@@ -61,6 +61,8 @@ def list_dataset(location: str | Path | None, column: str = DEFAULT_COLUMN, *, f
     if for_scoring:
         train = by_split[layout.TEST] or validation or train
         validation = ()
+    if not train and validation:
+        raise DataError(f"{location} has only validation and test files.", hint="Pass the files to train on (--data).")
     if not train:
         reasons = "".join(f"; skipped {name}: {reason}" for name, reason in list(skipped.items())[:3])
         raise DataError(f"{location} has no file with text, so check the path{reasons}")

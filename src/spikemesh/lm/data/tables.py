@@ -1,7 +1,6 @@
-"""Take the text from the rows of a table, which is in JSON or in the batches that pyarrow has decoded.
+"""Decode the rows of a table, which is in JSON or in the batches of pyarrow, within limits.
 
-A column may hold strings, lists of strings or chat turns. A null value gives an empty text. A `DataError` from here has
-only the reason, and the caller adds the file name.
+A `DataError` from here has only the reason, and the caller adds the file name.
 """
 
 from __future__ import annotations
@@ -10,17 +9,15 @@ import io
 import json
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import IO, Any, NamedTuple
+from typing import IO, Any
 
 from spikemesh.errors import DataError
-from spikemesh.lm.tokenizer.protocol import ChatTemplate
+from spikemesh.lm.data.encoding import REASON_NOT_UTF8, WrongEncoding
+from spikemesh.lm.data.rows import Columns, Row, RowReader, explain_missing_text, note_unused
 
 FEATHER_MAGIC = b"ARROW1\0\0"
-
-MAX_LISTED_COLUMNS = 8
-LONG_LIST_ITEMS = 200
 
 MAX_ROW_BYTES = 32 << 20
 MAX_ROW_VALUES = 1_000_000
@@ -38,55 +35,17 @@ MARK_COST = 16
 OBJECT_COST = 128
 """The cost of a row, or of a value that is converted from Arrow to Python."""
 
+BATCH_ROWS = 256
 JSON_BLOCK_BYTES = 64 << 10
 JSON_START = re.compile(rb'\s*(\[\s*)?\{\s*"[^"\n]*"\s*:')
 """The start of an object or of an array of objects, up to the first value."""
 JSON_ROW_START = re.compile(r"[^\s,]")
-
-SHAREGPT_ROLES = {"human": "user", "gpt": "assistant", "observation": "tool", "function_response": "tool"}
-CHAT_COLUMNS = ("system", "tools")
-"""The columns beside a conversation that belong to it."""
-MAX_CHAT_LEVELS = 100
-"""A conversation is encoded and parsed again on its way to the template. Python's own limit would fail the template."""
-
-_NOT_TEXT = object()
-"""Stands for a missing column, which is an error, unlike a null value."""
-
-
-class Conversation(NamedTuple):
-    """The turns of a chat as they are stored, its `CHAT_COLUMNS`, and its text for a model without a chat template."""
-
-    turns: list[Mapping[str, object]]
-    columns: Mapping[str, object]
-    plain_text: bytes
-
-    def render(self, template: ChatTemplate) -> bytes | DataError:
-        """Convert the chat to the layout that transformers expects, and apply the model's template."""
-        try:
-            messages = [_to_message(turn) for turn in self.turns]
-            tools = _to_functions(self.columns.get("tools"))
-        except (ValueError, RecursionError) as error:
-            return DataError(f"a conversation has tools or calls that are not JSON objects ({error!s:.100})")
-        if _count_levels([messages, tools]) > MAX_CHAT_LEVELS:
-            return DataError("a conversation is nested too deeply")
-        system = self.columns.get("system")
-        if system and isinstance(system, str) and messages[0]["role"] != "system":
-            messages.insert(0, {"role": "system", "content": system})
-        return template(messages, tools or None)
-
-
-class JoinedList(bytes):
-    """The text of a list that is so long that its items may have been meant as rows."""
 
 
 class BrokenArray(DataError):
     """Bad syntax has cost the rest of a JSON file, which is estimated to have `num_lost_rows`."""
 
     num_lost_rows = 1
-
-
-Row = bytes | Conversation | DataError
-"""The text of a document, or the reason why a row has none."""
 
 
 class DecodingLimit:
@@ -120,138 +79,17 @@ class DecodingLimit:
         self.spend(len(text) + MARK_COST * num_marks)
 
 
-def _read_row(row: object, column: str) -> Row:
-    """Return the text in `column` of a row. A row that is a string or a list is used whole."""
-    value = row.get(column, _NOT_TEXT) if isinstance(row, Mapping) else row
-    try:
-        text = _to_text(value)
-        if text is None:
-            return _explain_missing_text(row, column)
-    except RecursionError:
-        return DataError("a row is nested too deeply")
-    data = text.encode(errors="replace")
-    if data and isinstance(value, list) and all(map(_is_turn, value)):
-        columns = {name: row.get(name) for name in CHAT_COLUMNS} if isinstance(row, Mapping) else {}
-        return Conversation(value, columns, data)
-    return JoinedList(data) if isinstance(value, list) and len(value) >= LONG_LIST_ITEMS else data
-
-
-def _is_turn(item: object) -> bool:
-    match item:
-        case {"from": str(), "value": _} | {"role": str(), "content": _} | {"role": str(), "tool_calls": _}:
-            return True
-    return False
-
-
-def _to_message(turn: Mapping[str, object]) -> dict[str, object]:
-    """Convert a chat turn to OpenAI's layout. Raise `ValueError` for malformed calls of tools."""
-    match turn:
-        case {"from": "function_call", "value": calls}:
-            return {"role": "assistant", "content": "", "tool_calls": _to_functions(calls)}
-        case {"from": str(role), "value": content}:
-            return {"role": SHAREGPT_ROLES.get(role, role), "content": _to_text(content)}
-    # In Parquet, every turn has the fields of all turns, and a template would take a null for a tool call.
-    message = {key: value for key, value in turn.items() if value is not None}
-    message["content"] = _to_text(turn.get("content"))
-    if calls := _to_functions(message.pop("tool_calls", None)):
-        message["tool_calls"] = calls
-    return message
-
-
-def _to_functions(value: object) -> list[dict[str, object]]:
-    """Convert tools or calls to a list of `{"type": "function", "function": {...}}`. Any level may be a JSON string."""
-    value = _parse_string(value) or []
-    functions = []
-    for item in map(_parse_string, value if isinstance(value, list) else [value]):
-        if not isinstance(item, dict):
-            raise ValueError(f"one is of type {type(item).__name__}")
-        fields = {key: field for key, field in item.items() if field is not None}
-        if not isinstance(fields.get("function"), dict):
-            fields = {"type": "function", "function": fields}
-        function = fields["function"]
-        if "arguments" in function:  # OpenAI stores them as a string, which a template would quote a second time.
-            function["arguments"] = _parse_string(function["arguments"])
-        functions.append(fields)
-    return functions
-
-
-def _count_levels(value: object) -> int:
-    """Return the depth to which lists and objects are nested, without recursion."""
-    num_levels = 0
-    items = [value]
-    while containers := [item for item in items if isinstance(item, list | tuple | dict)]:
-        num_levels += 1
-        items = []
-        for container in containers:
-            items.extend(container.values() if isinstance(container, dict) else container)
-    return num_levels
-
-
-def _parse_string(value: object) -> object:
-    return json.loads(value or "{}") if isinstance(value, str) else value
-
-
-def _to_text(value: object) -> str | None:
-    """Convert a string, a list of strings or a conversation to text. Return None for any other value."""
-    if value is None or isinstance(value, str):
-        return value or ""
-    if not isinstance(value, list):
-        return None
-    parts = [_format_item(item) if isinstance(item, Mapping) else _to_text(item) for item in value]
-    return None if None in parts else "\n".join(filter(None, parts))
-
-
-def _format_item(item: Mapping[str, object]) -> str | None:
-    """Format a chat turn in the OpenAI or ShareGPT layout, or one part of a turn's content."""
-    for role, content in (("role", "content"), ("from", "value")):
-        if role in item and (content in item or "tool_calls" in item):
-            text = _to_text(item.get(content))
-            return text and f"{item[role]}: {text}\n"
-    is_content_part = "type" in item or "text" in item
-    return _to_text(item.get("text")) if is_content_part else None
-
-
-def _explain_missing_text(row: object, column: str) -> DataError:
-    problem = f"a row has no text in the column {column!r}"
-    if not isinstance(row, Mapping):
-        return DataError(f"{problem}. Each row must be an object with a text field.")
-    if isinstance(row.get(column), bytes):
-        return DataError(f"{problem}, but bytes that are not text in UTF-8.", hint="Select another column (--column).")
-    names = ", ".join(map(repr, list(row)[:MAX_LISTED_COLUMNS]))
-    if column in row:
-        kind = (
-            "a list with other items"
-            if isinstance(row[column], list)
-            else f"a value of type {type(row[column]).__name__}"
-        )
-        problem = f"{problem}, but {kind}"
-    if isinstance(row.get(column), Mapping) and all(str(key).isdigit() for key in row[column]):
-        return DataError(f"{problem}. If pandas wrote the file, use `to_json(NEW, orient='records', lines=True)`.")
-    problem = f"{problem} (its columns are {names})."
-    lengths = {name: len(text) for name, value in row.items() if (text := _to_text(value))}
-    if lengths:
-        longest = max(lengths, key=lengths.__getitem__)
-        return DataError(problem, hint=f"Select one, such as {longest!r} (--column).")
-    if "input_ids" in row:
-        return DataError(f"{problem} The dataset is tokenized, but a run has its own tokenizer. Use the original text.")
-    return DataError(problem, hint="Select a column of strings or chat turns (--column).")
-
-
 JSON_SUFFIXES = frozenset({".jsonl", ".ndjson", ".json"})
-
-PANDAS_READERS = {".csv": "read_csv", ".tsv": "read_table", ".feather": "read_feather"}
-"""The tables that spikemesh does not read, each with the pandas function that does."""
-
-TABLE_SUFFIXES = frozenset({*JSON_SUFFIXES, *PANDAS_READERS, ".parquet", ".arrow"})
+CSV_SUFFIXES = frozenset({".csv", ".tsv"})
+TABLE_SUFFIXES = frozenset({*JSON_SUFFIXES, *CSV_SUFFIXES, ".feather", ".parquet", ".arrow"})
 
 
 def check_table_format(suffix: str, head: bytes) -> None:
     """Refuse a table that must be converted first, so that it is not taken for plain text."""
-    reader = "read_feather" if head.startswith(FEATHER_MAGIC) else PANDAS_READERS.get(suffix)
-    if reader is not None:
+    if head.startswith(FEATHER_MAGIC) or suffix == ".feather":
         raise DataError(
-            "CSV, TSV and Feather tables must be converted first. Replace OLD with the file's name, and run "
-            f"`import pandas; pandas.{reader}('OLD').to_json('NEW.jsonl', orient='records', lines=True)`"
+            "Feather tables must be converted first. Replace OLD with the file's name, and run "
+            "`import pandas; pandas.read_feather('OLD').to_json('NEW.jsonl', orient='records', lines=True)`"
         )
 
 
@@ -280,37 +118,38 @@ def has_json_lines(suffix: str, head: bytes) -> bool:
     return first_line.startswith(b"{") and (not newline or first_line.endswith(b"}"))
 
 
-def iter_json_lines(stream: IO[bytes], column: str, start: int = 0, stop: int = sys.maxsize) -> Iterator[Row]:
+def iter_json_lines(stream: IO[bytes], rows: RowReader, start: int = 0, stop: int = sys.maxsize) -> Iterator[Row]:
     """Yield the rows of the lines that begin before the offset `stop`. `stream` is at the offset `start`."""
     offset = start
     number = 0
     while offset < stop and (line := stream.readline(MAX_ROW_BYTES)):
         number += 1
         if not line.isspace():
-            row = _read_json_line(line, column)
-            # Only a reader that has started at the top knows the number of a line.
-            yield _add_place(row, f"the line at byte {offset}" if start else f"line {number}")
+            row = _read_json_line(line, rows)
+            if isinstance(row, DataError):  # Only a reader that has started at the top knows the number of a line.
+                row = add_place(row, f"the line at byte {offset}" if start else f"line {number}")
+            yield row
         offset += len(line)
         while line and not line.endswith(b"\n"):  # Skip the rest of a line that is too long.
             line = stream.readline(JSON_BLOCK_BYTES)
             offset += len(line)
 
 
-def _read_json_line(line: bytes, column: str) -> Row:
+def _read_json_line(line: bytes, rows: RowReader) -> Row:
     try:
         if len(line) >= MAX_ROW_BYTES:
             return DataError(REASON_TOO_LARGE)
-        text = line.decode("utf-8-sig")
+        text = line.decode().removeprefix("\ufeff")
         if _has_too_many_values(text):
             return DataError(REASON_TOO_LARGE)
-        return _read_row(json.loads(text), column)
+        return rows.read(json.loads(text))
     except UnicodeDecodeError:
-        return DataError("not UTF-8; convert the file with `iconv`")
+        return WrongEncoding(REASON_NOT_UTF8)
     except (ValueError, RecursionError):
         return DataError("not JSON, or cut short. Each line must be one JSON object.")
 
 
-def iter_json_values(stream: IO[bytes], column: str) -> Iterator[Row]:
+def iter_json_values(stream: IO[bytes], rows: RowReader) -> Iterator[Row]:
     """Yield the rows of a JSON array, or of objects that follow each other. Only one is parsed at a time."""
     source = io.TextIOWrapper(stream, "utf-8")
     decoder = json.JSONDecoder()
@@ -329,7 +168,7 @@ def iter_json_values(stream: IO[bytes], column: str) -> Iterator[Row]:
         except json.JSONDecodeError as error:
             reason = error.msg.removesuffix(" at").removesuffix(" starting")
         else:
-            yield _add_place(_read_row(row, column), f"row {number}")
+            yield add_place(rows.read(row), f"row {number}")
             number += 1
             continue
 
@@ -359,33 +198,52 @@ def _has_too_many_values(text: str) -> bool:
     return len(text) > MAX_ROW_VALUES and sum(map(text.count, "[{:,")) > MAX_ROW_VALUES
 
 
-def _add_place(row: Row, place: str) -> Row:
-    return DataError(f"{place}: {row.problem}", hint=row.hint) if isinstance(row, DataError) else row
+def add_place(row: Row, place: str) -> Row:
+    return type(row)(f"{place}: {row.problem}", hint=row.hint) if isinstance(row, DataError) else row
 
 
-def list_read_columns(schema: Any, column: str) -> list[str]:
-    """Return the columns of an Arrow schema from which the text in `column` is made."""
+def select_columns(schema: Any, rows: RowReader) -> Columns | None:
+    """Choose among the columns of an Arrow schema. Those that belong to a conversation are read only beside one."""
     import pyarrow as pa
 
-    item_type = getattr(schema.field(column).type, "value_type", None)
-    has_turns = isinstance(item_type, (pa.StructType, pa.BaseExtensionType))
-    return [column, *(name for name in CHAT_COLUMNS if has_turns and name in schema.names and name != column)]
+    columns = rows.select(schema.names)
+    if columns is None or columns.prompts:
+        return columns
+    item_type = getattr(schema.field(columns.text).type, "value_type", None)
+    if isinstance(item_type, (pa.StructType, pa.BaseExtensionType)):
+        return columns
+    note_unused(rows.unused, columns.names[1:])
+    return Columns(columns.text)
 
 
-def iter_batch_rows(batches: Iterable[Any], column: str, limit: DecodingLimit) -> Iterator[Row]:
-    """Yield the rows of pyarrow's record batches. Raise `DataError` if they lack the column, or exceed the limit."""
+def iter_batch_rows(
+    batches: Iterable[Any], columns: Columns | None, rows: RowReader, limit: DecodingLimit
+) -> Iterator[Row]:
+    """Yield the rows of pyarrow's record batches. Raise `DataError` if they lack the columns, or exceed the limit."""
+    import pyarrow as pa
+
+    binary_types = {pa.StringArray: pa.binary(), pa.LargeStringArray: pa.large_binary()}
     for batch in batches:
         limit.spend(OBJECT_COST + batch.get_total_buffer_size())
         # pyarrow trusts the offsets in an Arrow file. Forged ones would make this process's memory a document.
         batch.validate(full=True)
-        if column in batch.schema.names:
-            names = list_read_columns(batch.schema, column)
-            for scalars in zip(*map(batch.column, names), strict=True):
-                row = {name: _convert_scalar(scalar, limit) for name, scalar in zip(names, scalars, strict=True)}
-                yield _read_row(row, column)
-        elif batch.num_rows:
-            first_row = batch[:1].to_struct_array()[0]
-            raise _explain_missing_text(_convert_scalar(first_row, limit), column)
+        if columns is None:
+            if batch.num_rows:
+                first_row = batch[:1].to_struct_array()[0]
+                raise explain_missing_text(_convert_scalar(first_row, limit), rows.column)
+            continue
+        names = columns.names
+        texts = batch.column(columns.text)
+        if len(names) == 1 and type(texts) in binary_types:
+            # These strings are valid UTF-8 and share no bytes, so they need neither decoding nor counting one by one.
+            for start in range(0, len(texts), BATCH_ROWS):
+                part = texts[start : start + BATCH_ROWS]
+                limit.spend(OBJECT_COST * len(part))
+                yield from (text or b"" for text in part.view(binary_types[type(texts)]).to_pylist())
+            continue
+        for scalars in zip(*map(batch.column, names), strict=True):
+            row = {name: _convert_scalar(scalar, limit) for name, scalar in zip(names, scalars, strict=True)}
+            yield rows.read_columns(row, columns)
 
 
 def _convert_scalar(scalar: Any, limit: DecodingLimit, *, is_nested: bool = False) -> object:

@@ -22,7 +22,7 @@ import msgspec
 
 from spikemesh.errors import InvalidData
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.files.text import to_utf8
+from spikemesh.utils.files.text import decode_text
 
 if TYPE_CHECKING:
     from spikemesh.diloco.outer import OuterConfig
@@ -214,7 +214,10 @@ def _read_toml(preset: str | Path | None) -> str:
         return _FILES[str(preset)].read_text(encoding="utf-8")
     with os_errors("reading", Path(preset)):
         if Path(preset).is_file():
-            return to_utf8(Path(preset).read_bytes()).decode(errors="replace")
+            try:
+                return decode_text(Path(preset).read_bytes())
+            except ValueError as error:
+                raise ValueError(f"{preset}: {error}") from None
     raise ValueError(
         f"unknown preset {str(preset)!r}. "
         f"Choose one of {', '.join(PRESET_NAMES)}, or pass a TOML file like the output of "

@@ -49,7 +49,8 @@ class ChatRenderer:
         self._stop = re.compile("|".join(map(re.escape, sorted(stop_names))))
 
     def render(self, messages: Turns, tools: Turns | None, *, assistant_only: bool) -> str:
-        """Return the text of a conversation. With `assistant_only`, its prompts are marked."""
+        """Return the text of a conversation. With `assistant_only` or a masked turn, its prompts are marked."""
+        assistant_only = assistant_only or any(map(_is_masked, messages))
         has_blocks = assistant_only and bool(GENERATION_BLOCK.search(self._template))
         text, spans = self._apply(messages, tools, return_assistant_tokens_mask=has_blocks)
 
@@ -62,7 +63,10 @@ class ChatRenderer:
 
         if not assistant_only:
             return text
-        if not has_blocks:
+        answers = [message for message in messages if message["role"] == "assistant"]
+        if has_blocks and len(spans) == len(answers):
+            spans = [span for span, answer in zip(spans, answers, strict=True) if not _is_masked(answer)]
+        elif not has_blocks or any(map(_is_masked, answers)):
             spans = list(self._find_answers(text, messages, tools))
         if not spans:
             raise ValueError("it has no answer of the assistant to train on")
@@ -75,7 +79,7 @@ class ChatRenderer:
             raise ValueError(f"it has more than {MAX_SEARCHED_TURNS:,} turns. {advice}")
         end = 0
         for index, message in enumerate(messages):
-            if message["role"] != "assistant" or index == 0:
+            if message["role"] != "assistant" or index == 0 or _is_masked(message):
                 continue
             prompt, _ = self._apply(messages[:index], tools, add_generation_prompt=True)
             start = len(commonprefix([prompt, text]))  # noqa: RUF071 (These are no paths.)
@@ -97,6 +101,14 @@ class ChatRenderer:
             [messages], tools, chat_template=self._template, **options, **self._special_tokens
         )
         return text, spans[0] if spans else []
+
+
+def remove_marks(text: bytes) -> bytes:
+    return text.replace(PROMPT_START.encode(), b"").replace(PROMPT_END.encode(), b"")
+
+
+def _is_masked(message: Mapping[str, object]) -> bool:
+    return message.get("weight") == 0
 
 
 def _mark_prompts(text: str, answers: list[tuple[int, int]]) -> str:

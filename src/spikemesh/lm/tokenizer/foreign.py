@@ -8,6 +8,7 @@ import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -39,13 +40,17 @@ class ModelTokenizer:
 
     Args:
         stop_tokens: The tokens besides EOS at which the model stops generating.
+
+    Attributes:
+        missing_tokens: The names of added tokens that lie beyond the embedding. They are encoded as ordinary text.
     """
 
     def __init__(self, files: Mapping[str, bytes], vocab_size: int, stop_tokens: Collection[int] = ()) -> None:
         read_settings(files, TOKENIZER_CONFIG, TokenizerSettings)  # The sandbox would blame another file.
         arguments = (files, vocab_size, [token for token in stop_tokens if 0 <= token < vocab_size])
         self._sandbox = Sandbox(f"{__name__}:_Sandboxed", *arguments, max_s=MAX_CALL_S, max_bytes=MAX_MEMORY_BYTES)
-        bos, self._eos, stops, self._token_bytes = self._sandbox.call("tokenizer", "describe")
+        bos, self._eos, stops, self._token_bytes, missing = self._sandbox.call("tokenizer", "describe")
+        self.missing_tokens: list[str] = missing
         self.has_bos = bos is not None
         self.end_of_text: int = bos if self.has_bos else self._eos
         self.stop_tokens = frozenset(stops)
@@ -116,14 +121,14 @@ class _Sandboxed:
         # Otherwise transformers would import torch, which takes seconds and hundreds of megabytes.
         sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
         settings = read_settings(files, TOKENIZER_CONFIG, TokenizerSettings)
-        tokenizer: Any = Tokenizer.from_buffer(files[TOKENIZER])
+        description, self._missing_tokens = _remove_missing_tokens(files[TOKENIZER], vocab_size)
+        tokenizer: Any = Tokenizer.from_buffer(description)
         tokenizer.no_truncation()
         tokenizer.no_padding()
         tokenizer.encode_special_tokens = settings.split_special_tokens
         if getattr(tokenizer.model, "dropout", None):
             raise InvalidData("it has dropout, so nodes could not compare their losses.")
 
-        # Added tokens may lie beyond the embedding, as Gemma 3's for images does. `encode` leaves them out.
         last_token = max(tokenizer.get_vocab(with_added_tokens=False).values())
         if last_token >= vocab_size:
             raise InvalidData(f"it has the token ID {last_token:,}, but the model has {vocab_size:,} tokens.")
@@ -131,6 +136,8 @@ class _Sandboxed:
             [last_token, *(each for each in tokenizer.get_added_tokens_decoder() if each < vocab_size)]
         )
 
+        if settings.eos_token in self._missing_tokens:
+            raise InvalidData("its EOS token is not among the model's tokens.")
         self._bos, self._eos = _find_marks(tokenizer, settings.eos_token, self._size)
         tokenizer.post_processor = None  # It would trim the spaces off the tokens' offsets.
         self._tokenizer = tokenizer
@@ -138,8 +145,8 @@ class _Sandboxed:
         stop_names = [tokenizer.id_to_token(token) for token in self._stop_tokens]
         self._renderer = ChatRenderer(files.get(CHAT_TEMPLATE, b"").decode(), settings.named_tokens, stop_names)
 
-    def describe(self) -> tuple[int | None, int, list[int], list[bytes]]:
-        """Return BOS, EOS, the stop tokens, and the bytes of each token in the middle of a text."""
+    def describe(self) -> tuple[int | None, int, list[int], list[bytes], list[str]]:
+        """Return BOS, EOS, the stop tokens, the bytes of each token in the middle of a text, and the missing tokens."""
         tokenizer = self._tokenizer
         byte_values = {char: byte for byte, char in enumerate(spell_bytes())}
         # Decoders strip a space from the first token, so another one precedes each.
@@ -159,7 +166,7 @@ class _Sandboxed:
         spellings[self._eos] = b""
         if self._bos is not None:
             spellings[self._bos] = b""
-        return self._bos, self._eos, self._stop_tokens, spellings
+        return self._bos, self._eos, self._stop_tokens, spellings, self._missing_tokens
 
     def encode(self, data: bytes) -> bytes:
         """Return the tokens and their byte offsets as int64 [2, L]. Each byte that is not UTF-8 is read as U+FFFD."""
@@ -195,6 +202,17 @@ class _Sandboxed:
         if len(text) > MAX_PREAMBLE_BYTES + MAX_GROWTH * len(conversation):
             raise InvalidData(f"it turns {len(conversation):,} characters into {len(text):,}.")
         return text.encode(errors="replace"), ""
+
+
+def _remove_missing_tokens(description: bytes, vocab_size: int) -> tuple[bytes, list[str]]:
+    """Take the added tokens that lie beyond the embedding out of a `tokenizer.json`. Gemma 3 has one for images."""
+    fields = msgspec.json.decode(description, type=dict[str, msgspec.Raw])
+    added = msgspec.json.decode(fields.get("added_tokens", b"[]"))
+    missing = [str(token["content"]) for token in added if token["id"] >= vocab_size]
+    if not missing:
+        return description, []
+    kept = [token for token in added if token["id"] < vocab_size]
+    return msgspec.json.encode({**fields, "added_tokens": kept}), missing
 
 
 def _find_marks(tokenizer: Any, eos_name: str | None, num_tokens: int) -> tuple[int | None, int]:

@@ -17,7 +17,10 @@ Only a tokenizer of Hugging Face masks any: its BOS, and the prompts of a run th
 """
 
 Messages = list[dict[str, object]]
-"""A conversation in OpenAI's layout. Each turn has a `role`, and a string as its `content`."""
+"""A conversation in OpenAI's layout. Each turn has a `role`, and a string as its `content`.
+
+An answer with a `weight` of 0 is read like a prompt.
+"""
 Tools = list[dict[str, object]]
 """The JSON schemas of the functions that the assistant may call."""
 ChatTemplate = Callable[[Messages, Tools | None], bytes | DataError]
@@ -82,8 +85,11 @@ def unmask(tokens: Tokens) -> Tokens:
 def begin_sequence(tokens: Tokens, tokenizer: TextTokenizer) -> Tokens:
     """Return a sequence [L] that was cut out of a text, with a BOS in place of its first token if the model needs one.
 
-    The second token is then masked, because the model would learn to start its texts in the middle of a sentence.
+    The second token is then masked, because the model would learn to start its texts in the middle of a sentence. If
+    it is a BOS itself, the sequence starts there, and is one token shorter.
     """
+    if tokenizer.has_bos and tokenizer.end_of_text in unmask(tokens[1:2]):
+        return tokens[1:]
     if not tokenizer.has_bos or tokenizer.end_of_text in unmask(tokens[:1]):
         return tokens
     return np.concatenate([[~tokenizer.end_of_text], ~unmask(tokens[1:2]), tokens[2:]])

@@ -194,7 +194,13 @@ class TransformersFamily(Family):
         config["architectures"] = [type(module).__name__]
         for key in config.keys() & {"dtype", "torch_dtype"}:
             config[key] = "float32"
+        generation = read_generation_config(self.files)
+        # Training ends each document with the tokenizer's EOS, even if the source has stopped only at other tokens.
+        stop_tokens = read_stop_tokens(self.files)
+        if untold := sorted(self.tokenizer.stop_tokens.difference(stop_tokens)):
+            settings = generation if GENERATION_CONFIG in self.files else config
+            settings["eos_token_id"] = [*stop_tokens, *untold] if stop_tokens else untold[0]
         (out / CONFIG).write_text(json.dumps(config, indent=2))
         (out / GENERATION_CONFIG).unlink(missing_ok=True)
         if GENERATION_CONFIG in self.files:
-            (out / GENERATION_CONFIG).write_text(json.dumps(read_generation_config(self.files), indent=2))
+            (out / GENERATION_CONFIG).write_text(json.dumps(generation, indent=2))

@@ -37,7 +37,7 @@ from spikemesh.utils.addresses import check_relay
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.hub import REPO_ID, format_location, is_remote_dataset
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.files.text import to_utf8
+from spikemesh.utils.files.text import decode_text, to_utf8
 from spikemesh.utils.system.files import read_file
 from spikemesh.utils.units import quote_path
 
@@ -319,7 +319,8 @@ def read_node_config(folder: Path, is_needed: Callable[[str], bool] = lambda nam
         return "\n" * entry[0].count("\n")  # An error must still name the right line.
 
     try:
-        options = tomllib.loads(_ENTRY.sub(blank_unless_needed, data.decode(errors="replace")))
+        needed = _ENTRY.sub(blank_unless_needed, data.decode(errors="surrogateescape"))
+        options = tomllib.loads(decode_text(needed.encode(errors="surrogateescape")))
         version = options.pop("version", VERSION)
         if not isinstance(version, int):
             raise ValueError(f"expected version = {VERSION}, got {version!r:.80}")

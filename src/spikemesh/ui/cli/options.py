@@ -43,14 +43,19 @@ def parse_node_options(assignments: list[str] | None) -> dict[str, Any]:
     return options
 
 
+def join_columns(columns: list[str] | None) -> str | None:
+    """Return the values of a repeated `--column` in the form of the option `column`."""
+    return ",".join(columns) if columns else None
+
+
 DATA_FORMATS_HELP = (
     "Give a file or a folder of files. Supported files are UTF-8 text (plain, .gz or .zst), such as source code, and "
-    "tables (.jsonl, .json, .parquet or .arrow). "
+    "tables (.jsonl, .json, .csv, .tsv, .parquet or .arrow). "
     "hf:OWNER/NAME[:CONFIG[:SPLIT]] streams a Hugging Face dataset. An HTTPS or public S3 URL may have a range of "
     'numbers, as in "https://example.org/part-{000..031}.parquet", with the quotes.'
 )
 
-COLUMN_HELP = "Column of a table that holds the text or the chat turns."
+COLUMN_HELP = "Column of a table that holds the text or the chat turns. Repeat it for a prompt and its answer."
 ACCEPT_DATA_OPTION = typer.Option(
     "--accept-data", help="Use the dataset although it looks like a mistake, such as a list of URLs."
 )

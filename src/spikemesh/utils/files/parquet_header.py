@@ -19,12 +19,22 @@ MAX_FIELD = 64
 
 
 class PageHeader(NamedTuple):
-    """The sizes that a page claims. The values of a dictionary do not count among those of its column."""
+    """The sizes that a page claims. The values of a dictionary do not count among those of its column.
+
+    Attributes:
+        encoding: How the values of a data page are stored.
+        level_encodings: In version 1, how the levels of repetition and definition before those values are stored.
+        level_bytes: In version 2, the size of those levels, which are never compressed.
+    """
 
     decoded_bytes: int
     stored_bytes: int
     num_values: int
     is_dictionary: bool
+    encoding: int = 0
+    level_encodings: tuple[int, ...] = ()
+    level_bytes: int = 0
+    is_compressed: bool = True
 
 
 def read_page_header(stream: IO[bytes]) -> PageHeader:
@@ -33,19 +43,21 @@ def read_page_header(stream: IO[bytes]) -> PageHeader:
     match _read_struct(stream):
         case {1: 2, 2: int(decoded), 3: int(stored), 7: {1: int(count)}}:
             header = PageHeader(decoded, stored, count, is_dictionary=True)
-        case {1: 0, 2: int(decoded), 3: int(stored), 5: {1: int(count)}}:  # A data page of version 1.
-            header = PageHeader(decoded, stored, count, is_dictionary=False)
-        case {1: 3, 2: int(decoded), 3: int(stored), 8: {1: int(count)}}:  # One of version 2.
-            header = PageHeader(decoded, stored, count, is_dictionary=False)
+        case {1: 0, 2: int(decoded), 3: int(stored), 5: {1: int(count), 2: int(encoding), 3: int(), 4: int()} as page}:
+            header = PageHeader(decoded, stored, count, False, encoding, level_encodings=(page[4], page[3]))
+        case {1: 3, 2: int(decoded), 3: int(stored), 8: {1: int(count), 4: int(encoding), 5: int(), 6: int()} as page}:
+            header = PageHeader(
+                decoded, stored, count, False, encoding, (), page[5] + page[6], page.get(7) is not False
+            )
         case _:
             raise ValueError("a page's header is incomplete")
-    if min(decoded, stored, count) < 0:
+    if min(decoded, stored, count, header.level_bytes) < 0:
         raise ValueError("a page has a negative size")
     return header
 
 
 def _read_struct(stream: IO[bytes]) -> dict[int, Any]:
-    """Return the integers and structs in a struct, by the numbers of their fields."""
+    """Return the integers, booleans and structs in a struct, by the numbers of their fields."""
     fields: dict[int, Any] = {}
     number = 0
     while True:
@@ -56,17 +68,24 @@ def _read_struct(stream: IO[bytes]) -> dict[int, Any]:
         if step == 0 or number > MAX_FIELD:  # Otherwise a field could occur twice, and pyarrow might use the other.
             raise ValueError("the fields of a page's header are out of order")
         if kind in INTEGERS:
-            zigzag = _read_varint(stream)
-            fields[number] = (zigzag >> 1) ^ -(zigzag & 1)
+            fields[number] = read_zigzag(stream)
+        elif kind in BOOLEANS:
+            fields[number] = kind == BOOLEANS[0]
         elif kind == STRUCT:
             fields[number] = _read_struct(stream)
         elif kind == BINARY:
-            stream.seek(_read_varint(stream), io.SEEK_CUR)
-        elif kind not in BOOLEANS:
+            stream.seek(read_varint(stream), io.SEEK_CUR)
+        else:
             raise ValueError(f"a page's header has a field of the unknown type {kind}")
 
 
-def _read_varint(stream: IO[bytes]) -> int:
+def read_zigzag(stream: IO[bytes]) -> int:
+    """Read an integer whose lowest bit is its sign."""
+    zigzag = read_varint(stream)
+    return (zigzag >> 1) ^ -(zigzag & 1)
+
+
+def read_varint(stream: IO[bytes]) -> int:
     """Read an integer from groups of 7 bits."""
     value = 0
     for shift in range(0, 64, 7):

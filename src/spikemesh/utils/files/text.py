@@ -22,6 +22,15 @@ def find_bom_encoding(head: bytes) -> str | None:
     return next((encoding for bom, encoding in ENCODINGS_BY_BOM.items() if head.startswith(bom)), None)
 
 
+def decode_text(data: bytes) -> str:
+    """Decode UTF-8, or what a byte order mark names. Raise `ValueError` with the line of an invalid byte."""
+    try:
+        return data.decode(find_bom_encoding(data) or "utf-8")
+    except UnicodeDecodeError as error:
+        line = error.object[: error.start].decode(error.encoding).count("\n") + 1
+        raise ValueError(f"line {line} is not {error.encoding.upper()}; save the file as UTF-8 in an editor") from None
+
+
 def to_utf8(data: bytes) -> bytes:
     """Convert a file that starts with a byte order mark to UTF-8 without one. Return any other file unchanged."""
     encoding = find_bom_encoding(data)

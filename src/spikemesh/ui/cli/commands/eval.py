@@ -11,7 +11,14 @@ import msgspec
 import typer
 
 from spikemesh.ui.cli.arguments import usage_errors
-from spikemesh.ui.cli.options import COLUMN_HELP, DATA_FORMATS_HELP, JSON_OPTION, MODEL_ARGUMENT, complete_device
+from spikemesh.ui.cli.options import (
+    COLUMN_HELP,
+    DATA_FORMATS_HELP,
+    JSON_OPTION,
+    MODEL_ARGUMENT,
+    complete_device,
+    join_columns,
+)
 from spikemesh.ui.cli.render.text import escape_name, print_json
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.units import ID_DIGITS, format_count
@@ -26,7 +33,7 @@ def eval(
         str | None,
         typer.Option(metavar="DATASET", help=f"Text to score. {DATA_FORMATS_HELP} Default: the run's validation set."),
     ] = None,
-    column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
+    column: Annotated[list[str] | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
     device: Annotated[
         str, typer.Option(help="auto, cpu, cuda, cuda:N, xpu or mps.", autocompletion=complete_device)
     ] = "auto",
@@ -50,7 +57,7 @@ def eval(
     with usage_errors("--device"):
         check_device(device)
     with show_progress() as progress:
-        result = evaluate(source, data, column=column, device=device, progress=progress)
+        result = evaluate(source, data, column=join_columns(column) or "text", device=device, progress=progress)
     if as_json:
         skipped = {escape_name(name): escape_name(reason) for name, reason in result.skipped.items()}
         print_json(msgspec.structs.replace(result, skipped=skipped))

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from spikemesh.models.loading import ARCHITECTURE, SavedModel, find_source_run
-from spikemesh.ui.cli.options import COLUMN_HELP, MODEL_ARGUMENT, require_new_file
+from spikemesh.ui.cli.options import COLUMN_HELP, MODEL_ARGUMENT, join_columns, require_new_file
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.files.atomic import write_file_atomic
 from spikemesh.utils.files.lock import is_locked
@@ -67,7 +67,7 @@ def export(
             metavar="DATASET", help="For a folder: measure the loss for the model card on this text, as `eval` does."
         ),
     ] = None,
-    column: Annotated[str, typer.Option(help=COLUMN_HELP)] = "text",
+    column: Annotated[list[str] | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
     license: Annotated[
         str | None, typer.Option(help="The license that the model card names.", show_default="that of `site --license`")
     ] = None,
@@ -103,14 +103,15 @@ def export(
                 "Omit --format and --quantize"
             )
         return _export_attached(folder, source, out, license, force=force)
+    columns = join_columns(column) or "text"
     if family_name != ARCHITECTURE:
         if dense or quantize != "none":
             raise typer.BadParameter("--quantize and --dense apply only to the built-in spiking model")
         if file_format == "hf" and family_name != "transformers":
             raise typer.BadParameter("transformers has no code for this run's model. Omit --format")
-        return _export_family(source, out or DEFAULT_FOLDER, data, column, license, force=force)
+        return _export_family(source, out or DEFAULT_FOLDER, data, columns, license, force=force)
     if file_format == "hf":
-        return _export_hf(source, out or DEFAULT_FOLDER, data, column, license, force=force)
+        return _export_hf(source, out or DEFAULT_FOLDER, data, columns, license, force=force)
     out = out or DEFAULT_FILE
     _check_suffix(out)
     require_new_file(out, force=force)

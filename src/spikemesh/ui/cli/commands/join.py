@@ -33,7 +33,14 @@ from spikemesh.swarm.events import EventBus
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.dashboard_link import serve_beside_node
 from spikemesh.ui.cli.name_prompt import ask_for_name
-from spikemesh.ui.cli.options import check_threads, complete_device, parse_bucket_urls, parse_node_options, parse_relays
+from spikemesh.ui.cli.options import (
+    check_threads,
+    complete_device,
+    join_columns,
+    parse_bucket_urls,
+    parse_node_options,
+    parse_relays,
+)
 from spikemesh.ui.cli.render.node import print_events
 from spikemesh.ui.cli.restarts import restart_when_gpu_returns, stop_with_supervisor, supervise_if_needed
 from spikemesh.ui.cli.shutdown import STOP_SIGNALS, graceful_shutdown
@@ -101,7 +108,7 @@ def join(
     monthly_gb: Annotated[float | None, typer.Option(help="Traffic limit per month, down plus up.")] = None,
     folder: Annotated[Path | None, typer.Option(help="Keep a new node in this folder.", file_okay=False)] = None,
     data: Annotated[str | None, typer.Option(help="Train on your text, not the run's.", metavar="DATASET")] = None,
-    column: Annotated[str | None, typer.Option(help="Its column, if it is a table. Default: text.")] = None,
+    column: Annotated[list[str] | None, typer.Option(help="Its column, if it is a table. Default: text.")] = None,
     model: Annotated[Path | None, typer.Option(help="The run's model, if you got it as a Python file.")] = None,
     allow_private_addresses: Annotated[
         bool | None, typer.Option("--allow-private-addresses", help="Let the run read (and reveal) your local servers.")
@@ -137,7 +144,7 @@ def join(
         "max-mbit": max_mbit,
         "monthly-gb": monthly_gb,
         "data": None if data is None else encode_dataset(data),
-        "column": column,
+        "column": join_columns(column),
         "allow-private-addresses": allow_private_addresses,
         "train": train,
         "link": link,

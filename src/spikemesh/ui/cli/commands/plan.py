@@ -33,6 +33,7 @@ from spikemesh.ui.cli.options import (
     PRESET_HELP,
     SET_OPTION,
     complete_preset,
+    join_columns,
 )
 from spikemesh.ui.cli.render.text import escape_name, format_model_options, print_json
 from spikemesh.ui.display.formatting import format_percent
@@ -103,7 +104,7 @@ def plan(
             metavar="DATASET", help="The dataset, as for `spikemesh init`. A sample of up to 300 MB is downloaded."
         ),
     ] = None,
-    column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
+    column: Annotated[list[str] | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
     data_gb: Annotated[
         float | None, _number_option(help="Size of a remote dataset's text in GB, to plan without --data.")
     ] = None,
@@ -181,7 +182,7 @@ def plan(
     if data_gb is not None:
         dataset = estimate_plain_dataset(round(data_gb * 1e9))
     elif data:
-        corpus = _sample_dataset(data, column, configs)
+        corpus = _sample_dataset(data, join_columns(column), configs)
         dataset = estimate_dataset(corpus.listing, corpus.num_dataset_bytes)
         notices = review_dataset(
             corpus,

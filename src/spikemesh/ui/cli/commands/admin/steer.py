@@ -13,7 +13,14 @@ from spikemesh.run.admin.steering import RunSettings
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.ui.cli.arguments import usage_errors
-from spikemesh.ui.cli.options import ACCEPT_DATA_OPTION, APPLY_AT_OPTION, COLUMN_HELP, FOLDER_ARGUMENT, YES_OPTION
+from spikemesh.ui.cli.options import (
+    ACCEPT_DATA_OPTION,
+    APPLY_AT_OPTION,
+    COLUMN_HELP,
+    FOLDER_ARGUMENT,
+    YES_OPTION,
+    join_columns,
+)
 from spikemesh.ui.cli.render.moderation import confirm_preview, print_outcome
 from spikemesh.utils.files.hub import join_locations
 from spikemesh.utils.units import format_duration, format_token_progress, format_tokens
@@ -31,7 +38,7 @@ def steer(
         list[str] | None,
         typer.Option(metavar="DATASET", help="A dataset on the Hub, or a URL. Repeat the option for several URLs."),
     ] = None,
-    column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
+    column: Annotated[list[str] | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
     accept_data: Annotated[bool, ACCEPT_DATA_OPTION] = False,
     apply_at: Annotated[str | None, APPLY_AT_OPTION] = None,
     yes: Annotated[bool, YES_OPTION] = False,
@@ -67,7 +74,7 @@ def steer(
             round_s=round_s,
             round_steps=round_steps,
             data=location,
-            column=column,
+            column=join_columns(column),
             accept_data=accept_data,
             apply_at=apply_at,
         )
