@@ -42,7 +42,9 @@ def test_standard_library_has_no_tests_and_is_split_by_the_names_of_its_files() 
 
 def test_sample_of_the_standard_library_has_all_of_it() -> None:
     sample = Corpus.load()
-    assert len(sample.train_text) == sample.num_dataset_bytes > 0.99 * sample.listing.num_bytes
+    paths = [Path(sample.listing.origin.path, file.name) for file in sample.listing.train]
+    num_bytes = sum(len(path.read_bytes().replace(b"\r\n", b"\n")) for path in paths)
+    assert len(sample.train_text) == sample.num_dataset_bytes > 0.99 * num_bytes
     assert 0.02 < len(sample.held_out_text) / len(sample.train_text) < 0.10
 
 

@@ -51,6 +51,7 @@ def test_byte_order_mark_selects_the_encoding(tmp_path: Path, name: str, encodin
     ("name", "content", "advice"),
     [
         ("a.txt", GERMAN.encode("latin-1"), "not UTF-8; convert it with `iconv"),
+        ("a.txt", CHINESE.encode()[:200], "cut short within its last character"),
         ("a.txt.gz", CHINESE.encode("gbk"), "not UTF-8; convert it with `iconv"),
         ("a.jsonl", '{"id": "7", "dialog": [{"role": "user", "content": "Hi"}]}', "such as 'dialog' .--column"),
         ("a.json", '[{"input_ids": [1, 2]}]', "tokenized"),

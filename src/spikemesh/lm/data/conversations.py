@@ -63,7 +63,8 @@ class Conversation(NamedTuple):
 
     def find_left_out(self, text: bytes, *, is_rendered: bool) -> Iterator[str]:
         """Yield the names of the fields that have not found their way into the conversation's `text`."""
-        fields = [(key, turn[key]) for turn in self.turns for key in turn.keys() - KNOWN_KEYS if turn[key]]
+        others = [(key, turn[key]) for turn in self.turns for key in sorted(turn.keys() - KNOWN_KEYS)]
+        fields = [(key, value) for key, value in others if value not in (None, "", [])]
         if self.system and isinstance(self.system, str):
             fields.append(("system", self.system))
         if self.tools and not is_rendered:

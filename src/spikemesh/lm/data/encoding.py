@@ -55,6 +55,8 @@ def find_problem(text: bytes) -> DataError | None:
         return NotText("contains a private key, which could leak through the shared model")
     try:
         text.decode()
-    except UnicodeDecodeError:
+    except UnicodeDecodeError as error:
+        if error.end == len(text) and error.reason == "unexpected end of data":
+            return WrongEncoding(f"cut short within its last character, or {REASON_NOT_UTF8}")
         return WrongEncoding(REASON_NOT_UTF8)
     return None
