@@ -35,10 +35,11 @@ from tokenizers import Tokenizer
 from spikemesh.checkpoint.io.safetensors_file import open_safetensors
 from spikemesh.diloco.outer import OuterConfig
 from spikemesh.errors import DataError, InvalidData, TicketError
-from spikemesh.lm.data import formats, tables
-from spikemesh.lm.data.conversations import Conversation
+from spikemesh.lm.data import formats
+from spikemesh.lm.data.decoding import tables
+from spikemesh.lm.data.decoding.conversations import Conversation
+from spikemesh.lm.data.decoding.rows import RowReader
 from spikemesh.lm.data.files import RangeFile
-from spikemesh.lm.data.rows import RowReader
 from spikemesh.lm.dataset import list_guest_options, read_run_dataset
 from spikemesh.lm.registry import unpack_files
 from spikemesh.lm.tokenizer import foreign

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from spikemesh.lm.data import formats, listing, plain_text, reader, stream, tables
+from spikemesh.lm.data import formats, listing, reader, stream
+from spikemesh.lm.data.decoding import plain_text, tables
 from testbed.network.dataset_server import DatasetServer, serve_dataset
 
 

@@ -21,11 +21,12 @@ import pytest
 from pyarrow import ipc, parquet
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data import formats, parquet_pages, tables
-from spikemesh.lm.data.conversations import Conversation
+from spikemesh.lm.data import formats
+from spikemesh.lm.data.decoding import parquet_pages, tables
+from spikemesh.lm.data.decoding.conversations import Conversation
+from spikemesh.lm.data.decoding.rows import Row
 from spikemesh.lm.data.files import RangeFile
 from spikemesh.lm.data.formats import Survey
-from spikemesh.lm.data.rows import Row
 from spikemesh.utils.files.parquet_header import read_page_header
 from tests.support.datasets import make_rows, to_json_lines
 

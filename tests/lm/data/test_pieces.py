@@ -13,10 +13,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data import Corpus, formats, listing, reader, tables
+from spikemesh.lm.data import Corpus, formats, listing, reader
+from spikemesh.lm.data.decoding import tables
+from spikemesh.lm.data.decoding.rows import Row
 from spikemesh.lm.data.files import RangeFile
 from spikemesh.lm.data.listing import PIECE_BYTES, DataFile, PieceTable
-from spikemesh.lm.data.rows import Row
 from spikemesh.utils.retry import Retrier
 from tests.support.datasets import (
     ENCODERS,

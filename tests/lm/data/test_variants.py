@@ -14,9 +14,10 @@ import pytest
 from pyarrow import parquet
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data import Corpus, DocumentStream, formats, tables
+from spikemesh.lm.data import Corpus, DocumentStream, formats
+from spikemesh.lm.data.decoding import tables
+from spikemesh.lm.data.decoding.rows import Row
 from spikemesh.lm.data.files import RangeFile
-from spikemesh.lm.data.rows import Row
 from spikemesh.lm.dataset_setup import describe_corpus
 from tests.support.datasets import ENCODERS, make_rows, to_json_lines, write_files
 

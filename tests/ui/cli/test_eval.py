@@ -16,7 +16,8 @@ import torch
 from pyarrow import parquet
 
 import spikemesh
-from spikemesh.lm.data import DocumentStream, formats, plain_text
+from spikemesh.lm.data import DocumentStream, formats
+from spikemesh.lm.data.decoding import plain_text
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import evaluate_loss
 from spikemesh.models.evaluation import Evaluation

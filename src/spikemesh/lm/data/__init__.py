@@ -3,9 +3,7 @@
     sources    lists a dataset's files, with `hub`, `urls` or `local`, and `layout` finds their splits
     listing    holds that list, and cuts it into pieces of equal size
     files      reads a byte range of a listed file, with `utils.http` if it is remote, and waits out outages
-    formats    decodes the documents that start in a byte range, with `encoding`, `plain_text`, `tables`, `csv_tables`
-               and `parquet_pages`
-    rows       chooses the columns of a table, and `conversations` converts chats
+    formats    decodes the documents that start in a byte range, with the package `decoding`
     reader     reads the documents of a piece, skips bad ones, and holds some text out
     pieces     caches decoded pieces on disk
     corpus     reads a sample of a dataset into memory, or streams all of it for scoring

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from spikemesh.errors import DataError
+from spikemesh.lm.data.decoding.rows import JoinedList
 from spikemesh.lm.data.documents import ConcatenatedText
 from spikemesh.lm.data.files import DatasetFiles, Permissions, ReadLimitReached
 from spikemesh.lm.data.formats import Survey
 from spikemesh.lm.data.listing import DEFAULT_COLUMN, DataFile, FilePart, Folder, Listing
 from spikemesh.lm.data.reader import Document, PieceReader
-from spikemesh.lm.data.rows import JoinedList
 from spikemesh.lm.data.sources import list_dataset
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.utils.progress import SILENT, Progress

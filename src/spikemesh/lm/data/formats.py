@@ -30,14 +30,12 @@ from itertools import accumulate, chain, islice
 from typing import IO, Any, NamedTuple, cast
 
 from spikemesh.errors import DataError, MissingPackage, SpikemeshError
-from spikemesh.lm.data import plain_text
-from spikemesh.lm.data.csv_tables import iter_csv_rows
-from spikemesh.lm.data.encoding import HEAD_BYTES, REASON_NOT_UTF8, WrongEncoding, check_head
-from spikemesh.lm.data.files import RangeFile
-from spikemesh.lm.data.layout import get_suffix
-from spikemesh.lm.data.parquet_pages import Chunk, PageCheckingFile
-from spikemesh.lm.data.rows import Columns, Row, RowReader
-from spikemesh.lm.data.tables import (
+from spikemesh.lm.data.decoding import plain_text
+from spikemesh.lm.data.decoding.csv_tables import iter_csv_rows
+from spikemesh.lm.data.decoding.encoding import HEAD_BYTES, REASON_NOT_UTF8, WrongEncoding, check_head
+from spikemesh.lm.data.decoding.parquet_pages import Chunk, PageCheckingFile
+from spikemesh.lm.data.decoding.rows import Columns, Row, RowReader
+from spikemesh.lm.data.decoding.tables import (
     BATCH_ROWS,
     CSV_SUFFIXES,
     OBJECT_COST,
@@ -50,6 +48,8 @@ from spikemesh.lm.data.tables import (
     iter_json_values,
     select_columns,
 )
+from spikemesh.lm.data.files import RangeFile
+from spikemesh.lm.data.layout import get_suffix
 from spikemesh.utils.files.text import find_bom_encoding
 from spikemesh.utils.retry import Stopped
 

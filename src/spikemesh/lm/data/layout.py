@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping
 from pathlib import PurePosixPath
 
-from spikemesh.lm.data.tables import TABLE_SUFFIXES
+from spikemesh.lm.data.decoding.tables import TABLE_SUFFIXES
 
 TRAIN = "train"
 VALIDATION = "validation"

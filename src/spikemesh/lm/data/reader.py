@@ -15,14 +15,14 @@ from typing import NamedTuple
 from blake3 import blake3
 
 from spikemesh.errors import DataError, DataUnavailable, MissingPackage
-from spikemesh.lm.data.conversations import CheckedTemplate, Conversation
-from spikemesh.lm.data.encoding import NotText, WrongEncoding
+from spikemesh.lm.data.decoding.conversations import CheckedTemplate, Conversation
+from spikemesh.lm.data.decoding.encoding import NotText, WrongEncoding
+from spikemesh.lm.data.decoding.rows import note_unused
+from spikemesh.lm.data.decoding.tables import BrokenArray
 from spikemesh.lm.data.files import DatasetFiles
 from spikemesh.lm.data.formats import Survey, iter_rows, widen_to_large_segments
 from spikemesh.lm.data.layout import is_description
 from spikemesh.lm.data.listing import HASH_PIN, HELD_OUT_PERCENT, DataFile, Excluded, FilePart, Folder, PieceTable
-from spikemesh.lm.data.rows import note_unused
-from spikemesh.lm.data.tables import BrokenArray
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.utils.http import Unreadable
 from spikemesh.utils.units import format_count

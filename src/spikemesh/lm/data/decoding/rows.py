@@ -10,9 +10,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data import conversations
-from spikemesh.lm.data.conversations import Conversation, Turn, is_turn, to_text
-from spikemesh.lm.data.encoding import REASON_NOT_UTF8, WrongEncoding
+from spikemesh.lm.data.decoding import conversations
+from spikemesh.lm.data.decoding.conversations import Conversation, Turn, is_turn, to_text
+from spikemesh.lm.data.decoding.encoding import REASON_NOT_UTF8, WrongEncoding
 from spikemesh.lm.data.listing import DEFAULT_COLUMN
 
 # Of each kind of column, the first that a table has is read.

@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import IO, Any
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data.encoding import REASON_NOT_UTF8, WrongEncoding
-from spikemesh.lm.data.rows import Columns, Row, RowReader, explain_missing_text, note_unused
+from spikemesh.lm.data.decoding.encoding import REASON_NOT_UTF8, WrongEncoding
+from spikemesh.lm.data.decoding.rows import Columns, Row, RowReader, explain_missing_text, note_unused
 
 FEATHER_MAGIC = b"ARROW1\0\0"
 

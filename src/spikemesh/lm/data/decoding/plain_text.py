@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import IO
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data.encoding import HEAD_BYTES, WrongEncoding, find_problem
+from spikemesh.lm.data.decoding.encoding import HEAD_BYTES, WrongEncoding, find_problem
 from spikemesh.lm.data.files import RangeFile
 from spikemesh.lm.data.layout import DATA_SUFFIXES
 

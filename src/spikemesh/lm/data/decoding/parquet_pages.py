@@ -18,8 +18,8 @@ import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import DataError
+from spikemesh.lm.data.decoding.tables import MARK_COST, DecodingLimit
 from spikemesh.lm.data.files import RangeFile
-from spikemesh.lm.data.tables import MARK_COST, DecodingLimit
 from spikemesh.utils.files.parquet_header import PageHeader, read_page_header, read_varint, read_zigzag
 
 HEADER_READ_BYTES = 256

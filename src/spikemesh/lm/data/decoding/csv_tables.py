@@ -10,8 +10,8 @@ from itertools import chain
 from typing import IO
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data import tables
-from spikemesh.lm.data.rows import Row, RowReader, explain_missing_text
+from spikemesh.lm.data.decoding import tables
+from spikemesh.lm.data.decoding.rows import Row, RowReader, explain_missing_text
 
 DELIMITERS = ",;\t|"
 NO_DELIMITER = "\x1f"
