@@ -88,7 +88,7 @@ LAYERS: Mapping[str, Layer] = {
     "notices": _layer("a notice is plain data", "", "msgspec"),
     "utils.config": _layer("the base class of all configs depends on no particular one", "", "msgspec"),
     "utils.coordinates": _layer("parameter indexing is the lowest layer", "", "numpy msgspec blake3"),
-    "utils.files": _layer("file utilities are below everything that uses files", "", "msgspec"),
+    "utils.files": _layer("file utilities are below everything that uses files", "", "msgspec", "huggingface_hub"),
     "utils.http": _layer("downloads need only an HTTP client", "", "httpx2"),
     "utils.retry": _layer("retrying knows only the kinds of failures", "utils.http"),
     "utils.hardware": _layer("describing the machine needs no other part of spikemesh", "", "msgspec", "torch"),

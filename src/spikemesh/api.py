@@ -77,6 +77,7 @@ def create(
             its credit, its current dataset, its node's options, and its current training config unless `preset` is
             given. It may have been trained with `attach`. A model file gets the training config of the closest preset.
             A spiking model grows if `preset` or `overrides` ask for more blocks or for whole multiples of its widths.
+            An exported folder or `"hf:OWNER/NAME"` works like a model file, and none of its code is run.
             With a `model` of your own, this is its checkpoint: a PyTorch file, safetensors, shards or an export.
         from_key: The entry of that checkpoint to start from, such as `"ema"`, if it has several sets of weights.
         preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default

@@ -31,6 +31,8 @@ class Conversion:
     warnings: tuple[str, ...] = ()
     make_index: Callable[[Sequence[TensorInfo]], TensorView | None] | None = None
     """Given the output's tensors, returns one more to write unchanged, or None. The C runtime needs such an index."""
+    fits_folders: bool = True
+    """Whether the config and the code in the inputs' folders can still load the output."""
 
 
 Converter = Callable[[Sequence[Checkpoint], Checkpoint | None], Conversion]

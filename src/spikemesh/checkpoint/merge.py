@@ -35,6 +35,7 @@ from spikemesh.checkpoint.plan.weights import Weight
 from spikemesh.checkpoint.report import MergeReport, Preview, build_preview, build_report
 from spikemesh.errors import check_is_list
 from spikemesh.utils.files.capacity import check_space, require_memory
+from spikemesh.utils.files.hub_models import is_hub_model
 from spikemesh.utils.progress import SILENT, Progress
 
 
@@ -64,7 +65,7 @@ def merge(
     the merge fails, `out` is left unchanged.
 
     Args:
-        inputs: Checkpoint paths, or state dicts of NumPy arrays or torch tensors.
+        inputs: Checkpoint paths, `hf:OWNER/NAME`, or state dicts of NumPy arrays or torch tensors.
         out: The output path. It is a file if it ends in .safetensors, and a folder otherwise. If None, nothing is
             written and the report holds the tensors: torch tensors if any input has them, or else NumPy arrays.
         sources: The original checkpoints that the merged inputs were made from, in any order. They take no `weights`.
@@ -103,7 +104,7 @@ def merge(
     check_options(options)
     check_is_list(inputs, "inputs")
     for item in (*inputs, base, mask_from):  # A missing input is reported before any problem of the output.
-        if item is not None and not isinstance(item, Mapping):
+        if item is not None and not isinstance(item, Mapping) and not is_hub_model(item):
             find_checkpoint(Path(item))
     if out is not None:
         check_destination(Path(out), force=force, shard_bytes=shard_bytes)

@@ -17,7 +17,10 @@ Logits = npt.NDArray[np.float32]
 
 
 class ModuleSampler:
-    """Samples from a model on the CPU. Unless the model is recurrent, it sees only the last `seq_len` tokens."""
+    """Samples from a torch module. Unless the model is recurrent, it sees only the last `seq_len` tokens."""
+
+    heals_prompt = True
+    """Whether the model may replace a blank at the end of a prompt by a longer token (token healing)."""
 
     def __init__(self, model: DeviceModel, seq_len: int) -> None:
         self._model = model
@@ -53,17 +56,16 @@ class ModuleSampler:
 
     def _iter_bytes(self, prompt: bytes, num_bytes: int, choose: Callable[[Logits], int]) -> Iterator[int]:
         decode = self._tokenizer.decode
-        tokens = [self._tokenizer.end_of_text, *unmask(self._tokenizer.encode(prompt)).tolist()]
+        tokens = self.encode_prompt(prompt)
         num_characters = len(decode(tokens).decode(errors="replace"))
         all_tokens = range(len(self._tokenizer))  # The model may have further logits, which stand for no text.
         allowed: Sequence[int] = all_tokens
-        if prompt.endswith(b" ") and len(tokens) > 1:
-            # A blank usually starts a token, so the model may replace the last one by a longer one (token healing).
+        if self.heals_prompt and prompt.endswith(b" ") and len(tokens) > 1:  # A blank usually starts a token.
             last = tokens.pop()
             prefix = decode([last, last])
             allowed = [token for token in all_tokens if decode([last, token]).startswith(prefix)]
 
-        predictions = self._iter_logits(tokens)
+        predictions = self.iter_logits(tokens)
         num_remaining = num_bytes
         for _ in range(num_bytes + 1):  # This also ends a text whose tokens have no bytes.
             token = allowed[choose(next(predictions)[allowed])]
@@ -81,7 +83,11 @@ class ModuleSampler:
                     return
                 yield from character.encode()
 
-    def _iter_logits(self, tokens: list[int]) -> Iterator[Logits]:
+    def encode_prompt(self, prompt: bytes) -> list[int]:
+        """Return the tokens that the model reads before it writes. There is at least one."""
+        return [self._tokenizer.end_of_text, *unmask(self._tokenizer.encode(prompt)).tolist()]
+
+    def iter_logits(self, tokens: list[int]) -> Iterator[Logits]:
         """Yield the logits that follow `tokens`. The caller appends a token to that list before it asks for more."""
         import torch
 
@@ -91,14 +97,19 @@ class ModuleSampler:
         state = None
         num_read = 0
         while True:
-            unread = tokens[num_read:] if family.is_recurrent else tokens[-self._seq_len :]
-            if self._tokenizer.has_bos and not family.is_recurrent:
-                unread[0] = self._tokenizer.end_of_text
+            unread = tokens[num_read:] if family.is_recurrent else self._get_window(tokens)
             num_read = len(tokens)
             with explain_errors(family.name), self._model.evaluating() as forward:
                 for part in torch.split(torch.tensor([unread]), self._seq_len, dim=1):
-                    logits, state, _ = forward(part, state)
-            yield logits[0, -1].float().numpy()
+                    logits, state, _ = forward(self._model.upload(part), state)
+            yield logits[0, -1].float().cpu().numpy()
+
+    def _get_window(self, tokens: list[int]) -> list[int]:
+        """Return the latest tokens that the model can read at once."""
+        window = tokens[-self._seq_len :]
+        if self._tokenizer.has_bos:
+            window[0] = self._tokenizer.end_of_text
+        return window
 
 
 def check_sampling_options(

@@ -4,7 +4,7 @@ spiking: The default family, with its model files, its Triton kernels and the bi
 transformers: Any causal language model of the Hugging Face library.
 
 model_functions: What a node needs from its model, even if it does not train.
-loading: Reads a model from a file or a run's folder.
+loading, exported: Read a model from a file, a run's folder, an export or the Hub.
 new_run, inheritance: Create a run from a family, from a trained model or from an earlier run.
 generation, evaluation, export: Sample text, score a dataset, and save a model for other tools.
 """

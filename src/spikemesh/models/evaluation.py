@@ -77,7 +77,7 @@ def evaluate(
 
     A run is scored with its torch module, and so is any model on a GPU, always in float32. A model file needs no torch,
     and neither does a run of the built-in spiking model: the C runtime then scores it. A model that is not recurrent
-    reads `train.seq_len` tokens at a time.
+    reads `train.seq_len` tokens at a time, or up to 2,048 if it comes from no run.
 
     Nothing is held out or deduplicated, so pass text that the model was not trained on. A recurrent state is carried
     through each document (a row of a table, or up to 1 MiB of a text file) and reset between documents.
@@ -85,7 +85,8 @@ def evaluate(
     in memory.
 
     Args:
-        source: A `Run`, a run's folder, or a model file.
+        source: A `Run`, a run's folder, a model file, an exported folder, or a causal language model of transformers as
+            a folder or as `"hf:OWNER/NAME"`.
         data: Any dataset that `join` can train on. If it has splits, only the test split is scored, or else the
             validation split. None scores the validation set of the run `source`, exactly as its sealers do.
         column: The column of a table that holds the text or the chat turns.
@@ -142,9 +143,7 @@ def evaluate_model(
         evaluation = _evaluate_documents(model, stream, stream.num_bytes, weight_format, progress, device)
         return msgspec.structs.replace(evaluation, skipped=stream.skipped)
     if model.folder is None or model.genesis is None:
-        raise DataError(
-            f"{model.source} is a model file, which has no validation set.", hint="Pass a dataset (--data)."
-        )
+        raise DataError(f"{model.source} is not a run, so it has no validation set.", hint="Pass a dataset (--data).")
     from spikemesh.lm.validation import load_validation_set  # This is slow to import.
 
     documents = load_validation_set(model.genesis, model.folder)

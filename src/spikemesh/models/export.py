@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
+
 from spikemesh.errors import CheckpointError
 from spikemesh.lm.family import Family, describe_size
 from spikemesh.lm.registry import explain_errors
 from spikemesh.lm.tokenizer.files import read_settings
 from spikemesh.models.card import CARD_NAME, Description, Measurement, find_license, quote, render_card
 from spikemesh.models.evaluation import Evaluation, evaluate_model
-from spikemesh.models.loading import SavedModel
+from spikemesh.models.exported import ExportNote
+from spikemesh.models.loading import NOTE_NAME, SavedModel
 from spikemesh.models.transformers.files import PROVENANCE, Provenance
 from spikemesh.utils.files.atomic import write_folder_atomic
 from spikemesh.utils.files.capacity import check_space
@@ -50,6 +53,8 @@ def export_folder(
     Raises:
         CheckpointError: If `out` is in the way. `force` replaces only a folder whose files have the export's names.
     """
+    if model.genesis is None:
+        raise CheckpointError(f"{model.source} is in its family's format already, so there is nothing to export.")
     check_dataset_exists(data)
     if list_destination(out) and not force:
         raise CheckpointError(f"{out} already exists.", hint="Choose another name, or replace it (--force).")
@@ -64,8 +69,9 @@ def export_folder(
         with explain_errors(model.family.name), os_errors("writing", out):
             model.family.export(model.merged.theta, folder)
             (folder / CARD_NAME).write_bytes(card.encode())
+            (folder / NOTE_NAME).write_bytes(msgspec.json.encode(ExportNote(model.family.name, model.seq_len)))
         old_names = list_destination(out)
-        if old_names and old_names != list_destination(folder):
+        if old_names and old_names | {NOTE_NAME} != list_destination(folder):
             raise CheckpointError(f"{out} has other files than an export of this model. Choose another name.")
     return None if measurement is None else measurement.evaluation
 

@@ -11,6 +11,8 @@ from spikemesh.models.loading import SavedModel
 from spikemesh.models.spiking.pretrained import SHIPPED_FILE, SHIPPED_PROMPT, find_model
 
 if TYPE_CHECKING:
+    from spikemesh.lm.sampling import ModuleSampler
+    from spikemesh.lm.train.step import DeviceModel
     from spikemesh.models.spiking.inference.watch import SpikeTrace
     from spikemesh.models.spiking.model.quantization import WeightFormat
     from spikemesh.run.handle import Run
@@ -30,14 +32,16 @@ def generate(
     seed: int = 0,
     quantize: Literal["int8", "int4"] | None = None,
 ) -> str:
-    """Generate a continuation of `prompt` from a run's merged model or from a model file.
+    """Generate a continuation of `prompt` from a run's merged model, an export or a Hugging Face model.
 
-    The model predicts one token at a time, and stops early if it samples the end-of-text token. The prompt may end in a
-    blank or within a word. The built-in spiking model needs neither torch nor `tokenizers`. Any other runs as a torch
-    module, and sees the last `train.seq_len` tokens unless it is recurrent.
+    The model predicts one token at a time, and stops early if it samples the end-of-text token. The built-in spiking
+    model needs neither torch nor `tokenizers`. Any other runs as a torch module, and sees the last `train.seq_len`
+    tokens unless it is recurrent or pretrained. At temperature 0, a model of transformers writes the same text as in
+    that library. With the other families, the prompt may end in a blank.
 
     Args:
-        source: A `Run`, a run's folder, a model file in safetensors format, or "storybook" for the shipped model.
+        source: A `Run`, a run's folder, a model file in safetensors format, an exported folder, a causal language
+            model of transformers as a folder or as `"hf:OWNER/NAME"`, or "storybook" for the shipped model.
         prompt: The text to continue. The default is "Once upon a time" for the shipped model, and otherwise empty.
         num_bytes: The maximum number of bytes to generate.
         temperature: The sampling temperature, where 0 is greedy decoding.
@@ -91,15 +95,25 @@ class TextGenerator(NamedTuple):
 
 def load_generator(model: SavedModel, weight_format: WeightFormat = "float") -> TextGenerator:
     """Load a model into the C runtime if that computes it, and otherwise into its torch module."""
-    from spikemesh.lm.sampling import ModuleSampler
     from spikemesh.models.spiking.inference import Runtime, sample
 
     if weight_format == "float" and not model.fits_runtime:
-        sampler = ModuleSampler(model.load_on_cpu(), model.seq_len)
+        sampler = make_sampler(model.load_on_cpu(), model.seq_len)
         return TextGenerator(sampler.sample, lambda: sampler.num_sampled_tokens)
     weights = model.read_runtime_weights("quantizing", weight_format)
     session = Runtime(weights, weight_format=weight_format).new_session()
     return TextGenerator(partial(sample, session), lambda: session.statistics.num_steps)
+
+
+def make_sampler(model: DeviceModel, seq_len: int) -> ModuleSampler:
+    """Return the sampler for a torch module that was trained on sequences of `seq_len` tokens."""
+    from spikemesh.lm.sampling import ModuleSampler
+
+    if model.family.name != "transformers":
+        return ModuleSampler(model, seq_len)
+    from spikemesh.models.transformers.sampling import TransformersSampler
+
+    return TransformersSampler(model, seq_len)
 
 
 def watch(

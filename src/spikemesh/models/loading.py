@@ -1,7 +1,8 @@
 """Load a model from whatever source a user names, for generating, evaluating, exporting or fine-tuning.
 
 Only the spiking family has model files. A run's folder holds no such file: the config comes from its genesis, and the
-weights are computed from its updates. A restore point is read from its .zip file.
+weights are computed from its updates. A restore point is read from its .zip file. The spiking model's export for
+transformers is read like a model file, and `exported.py` reads the folders of all other families.
 """
 
 from __future__ import annotations
@@ -15,12 +16,15 @@ from typing import TYPE_CHECKING
 from spikemesh.errors import ModelMismatch, TicketError, require_extras
 from spikemesh.models.spiking.pretrained import find_model
 from spikemesh.run.config.parsing import suggest_run_folder
+from spikemesh.utils.files.hub import is_repo_id
+from spikemesh.utils.files.hub_models import fetch_model, is_hub_model
 
 if TYPE_CHECKING:
     from torch import nn
 
     from spikemesh.lm.family import Family
     from spikemesh.lm.train.step import DeviceModel
+    from spikemesh.models.exported import ModelFolder
     from spikemesh.models.spiking.model import ModelWeights
     from spikemesh.models.spiking.model.quantization import WeightFormat
     from spikemesh.run.folder import RunFolder
@@ -30,6 +34,10 @@ log = logging.getLogger(__name__)
 
 ARCHITECTURE = "spiking"
 """`Genesis.architecture` of a run that trains the spiking language model."""
+NOTE_NAME = "spikemesh.json"
+"""The file in which an export names its family."""
+FOLDER_FILES = ("config.json", "adapter_config.json", NOTE_NAME)
+"""The files that tell which kind of model a folder has."""
 
 
 def is_run_folder(source: Path) -> bool:
@@ -37,15 +45,29 @@ def is_run_folder(source: Path) -> bool:
     from spikemesh.models.spiking.model.file_format import MODEL_FILE_NAME
 
     # `RunFolder` is slow to import, and not needed for a file.
-    return source.is_dir() and ((source / "genesis.msgpack").exists() or not (source / MODEL_FILE_NAME).exists())
+    has_model = any((source / name).exists() for name in (MODEL_FILE_NAME, *FOLDER_FILES))
+    return source.is_dir() and ((source / "genesis.msgpack").exists() or not has_model)
+
+
+def find_model_folder(source: Path) -> ModelFolder | None:
+    """Return the model at `source` if it is a folder of transformers or another family's export, and otherwise None."""
+    from spikemesh.models.spiking.model.hf_folder import MODEL_TYPE, read_model_type
+
+    folder = fetch_model(source, FOLDER_FILES)
+    has_note_or_adapter = any((folder / name).is_file() for name in FOLDER_FILES[1:])
+    if not has_note_or_adapter and read_model_type(folder) in (None, MODEL_TYPE):
+        return None
+    from spikemesh.models.exported import ModelFolder  # This is slow to import.
+
+    return ModelFolder(source, folder / NOTE_NAME)
 
 
 class SavedModel:
     """A model of any family on disk. A run's weights are computed only once they are needed.
 
     Args:
-        source: A run's folder, one of its restore points, a model file, a folder that holds `model.safetensors`, or the
-            name of the shipped model.
+        source: A run's folder, one of its restore points, a model file, a folder that holds `model.safetensors`, an
+            export, a model of transformers, `hf:OWNER/NAME`, or the name of the shipped model.
 
     Raises:
         TicketError: If `source` is none of these.
@@ -60,8 +82,12 @@ class SavedModel:
         self.source = source
         self.folder = find_source_run(source)
         self.genesis = None if self.folder is None else self.folder.read_genesis()
-        if self.genesis is None:
-            self.family: Family = SpikingFamily(self.weights.config)
+        self._exported = find_model_folder(source) if self.folder is None else None
+        if self._exported is not None:
+            self.family: Family = self._exported.read_family()
+            self.seq_len = self._exported.choose_seq_len(self.family)
+        elif self.genesis is None:
+            self.family = SpikingFamily(self.weights.config)
             self.seq_len = TrainConfig().seq_len
         else:
             from spikemesh.lm.registry import read_family  # This is slow to import.
@@ -81,11 +107,11 @@ class SavedModel:
         """The tensors of a spiking model."""
         from spikemesh.models.spiking.model import ModelWeights, read_model_file
 
-        if self.genesis is None:
-            return read_model_file(find_model(self.source))
+        if self.genesis is None and self._exported is None:
+            return read_model_file(fetch_model(find_model(self.source)))
         name = self.family.name
         if name != ARCHITECTURE:
-            raise ModelMismatch(f"this needs one of spikemesh's own spiking models, but the run's family is {name}.")
+            raise ModelMismatch(f"this needs one of spikemesh's own spiking models, but the model's family is {name}.")
         return ModelWeights.from_flat(self.family.config, self.merged.theta)
 
     @cached_property
@@ -109,7 +135,7 @@ class SavedModel:
             CheckpointError: If the file is already quantized, and `weight_format` is the other quantized format.
         """
         if self.family.name != ARCHITECTURE:
-            raise ModelMismatch(f"{what} needs the built-in spiking model, but the run's family is {self.family.name}.")
+            raise ModelMismatch(f"{what} needs the built-in spiking model, but this one is from {self.family.name}.")
         if not self.fits_runtime:
             raise ModelMismatch(
                 f"{what} relies on the C runtime, which computes other losses than this model's torch module.",
@@ -125,6 +151,8 @@ class SavedModel:
         from spikemesh.lm.reference import check_reference
         from spikemesh.lm.train.evaluation import load_on_cpu
 
+        if self._exported is not None:
+            return load_on_cpu(self.family, self._exported.read_theta(self.family))
         if self.genesis is None:
             import numpy as np
 
@@ -149,25 +177,23 @@ def read_model(source: Path) -> ModelWeights:
 
 
 def find_source_run(source: Path) -> RunFolder | None:
-    """Return the run that a model comes from, or None for a model file. This is quick, because it reads no weights.
+    """Return the run that a model comes from, if any. This is quick, because it reads no weights.
 
     A command calls this before it checks its output, so that a mistyped `source` is the first thing that it reports.
 
     Raises:
         TicketError: If `source` is none of the things that `SavedModel` accepts.
-        ModelMismatch: If `source` is the folder of another kind of model.
     """
+    if is_hub_model(source):
+        return None
     source = find_model(source)
     is_point = source.suffix == ".zip" and _is_restore_point(source)
     if not is_point and not source.exists():
-        raise TicketError(f"there is no model file or run folder at {source}{suggest_run_folder(source)}.")
+        may_be_on_hub = is_repo_id(source) and not source.parent.exists()
+        hint = f"For a model on the Hugging Face Hub, use hf:{source.as_posix()}." if may_be_on_hub else ""
+        raise TicketError(f"there is no model file or run folder at {source}{suggest_run_folder(source)}.", hint=hint)
     if not is_point and not is_run_folder(source):
         return None
-    if (source / "config.json").exists() and not (source / "genesis.msgpack").exists():
-        raise ModelMismatch(
-            f"this needs one of spikemesh's own spiking models, but {source} looks like a Hugging Face model. Load it "
-            "with transformers."
-        )
     from spikemesh.run.folder import RunFolder  # These are slow to import.
     from spikemesh.run.restore.points import get_run_folder
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,7 +42,7 @@ from spikemesh.lm.presets import DEFAULT_PRESET, PRESET_NAMES, Preset, load_pres
 from spikemesh.lm.registry import DEFAULT_FAMILY, load_chosen_family, remember_family_file
 from spikemesh.models.earlier_run import EarlierRun
 from spikemesh.models.inheritance import PretrainedModel, inherit_options, load_inherited_corpus
-from spikemesh.models.loading import find_source_run
+from spikemesh.models.loading import find_model_folder, find_source_run
 from spikemesh.models.own_checkpoint import read_weights
 from spikemesh.models.own_options import load_own_preset
 from spikemesh.models.transformers.family import TransformersFamily
@@ -176,6 +176,9 @@ def create_requested_run(
         if request.tokenizer is not None:
             raise ValueError(UNUSED_TOKENIZER)
         old_folder = find_source_run(source)
+        if old_folder is None and (exported := find_model_folder(source)):
+            model_name, source = exported.get_init_options()
+            request = replace(request, model=model_name, init_from=source)
     elif source is not None and RunFolder(get_run_folder(source)).has_genesis:
         raise ValueError(f"a run that continues {source} keeps its model, so pass only one of --from and --model")
     folder.require_new()

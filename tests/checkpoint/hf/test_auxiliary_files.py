@@ -275,7 +275,7 @@ def test_downloaded_model_is_found_by_hub_name(folder: Path, monkeypatch: pytest
     for name in ("some.body/other", "x/../y"):
         with pytest.raises(CheckpointError, match="does not exist"):
             merge([name], out=folder / "O")
-    with pytest.raises(CheckpointError, match=r"huggingface_hub and run: hf download no\.body/other"):
+    with pytest.raises(CheckpointError, match=r"use hf:no\.body/other"):
         merge(["no.body/other"], out=folder / "O")
 
 

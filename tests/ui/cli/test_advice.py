@@ -39,11 +39,11 @@ def test_wrong_folder_leads_to_the_run(run: Run, node: RunFolder, folder: str) -
 
 
 @pytest.mark.parametrize("weights", ["model.safetensors", "model-00001-of-00002.safetensors"])
-def test_hugging_face_model_leads_to_transformers(run: Run, tmp_path: Path, weights: str) -> None:
+def test_hugging_face_model_is_not_taken_for_a_run(run: Run, tmp_path: Path, weights: str) -> None:
     write_safetensors(tmp_path / weights, {"wte.weight": f32(1)})
     (tmp_path / "config.json").write_text('{"model_type": "gpt2"}')
     err = run("generate", tmp_path)[2]
-    assert "spikemesh's own spiking models" in err and "transformers" in err and "spikemesh export" not in err
+    assert ("has no tokenizer.json" in err or "needs transformers" in err) and "spikemesh export" not in err
 
 
 def test_status_says_what_a_new_pc_waits_for(run: Run, node: RunFolder) -> None:

@@ -10,7 +10,6 @@ import re
 from pathlib import Path
 
 from spikemesh.errors import CheckpointError
-from spikemesh.utils.files.hub import resolve_model_path
 from spikemesh.utils.files.os_errors import os_errors
 
 CONFIG_NAME = "adapter_config.json"
@@ -26,10 +25,9 @@ ADAPTER_ADVICE = (
 
 def reject_adapter(path: Path) -> None:
     """Raise `CheckpointError` if `path` is an adapter's folder, or the weight file in one."""
-    location = resolve_model_path(path)
-    is_weight_file = location.stem == WEIGHTS_STEM and location.suffix
-    folder = location.parent if is_weight_file else location
-    with os_errors("opening", location):
+    is_weight_file = path.stem == WEIGHTS_STEM and path.suffix
+    folder = path.parent if is_weight_file else path
+    with os_errors("opening", path):
         is_adapter = (folder / CONFIG_NAME).is_file()
     if is_adapter:
         raise CheckpointError(f"{path} is an adapter, and spikemesh merges only whole models. {ADAPTER_ADVICE}")

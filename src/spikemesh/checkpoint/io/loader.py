@@ -76,7 +76,7 @@ def open_checkpoint(path: Path) -> Checkpoint:
 
     Args:
         path: A safetensors file, a PyTorch file, a shard index, or a folder that contains one of these. `path` can also
-            be the name of a model that has already been downloaded from the Hugging Face Hub.
+            be `hf:OWNER/NAME`, or `OWNER/NAME` for a model that has already been downloaded from the Hugging Face Hub.
 
     Returns:
         The open checkpoint. The caller must close it.
@@ -99,7 +99,7 @@ def find_checkpoint(path: Path) -> Path:
     with os_errors("opening", path):
         exists = path.exists()
     if not exists:
-        download = f" If it is a Hugging Face Hub model, install huggingface_hub and run: hf download {path.as_posix()}"
+        download = f" For a model on the Hugging Face Hub, use hf:{path.as_posix()}."
         may_be_on_hub = is_repo_id(path) and not path.parent.exists()
         hint = download if may_be_on_hub else ""
         raise CheckpointError(f"{path} does not exist. Expected a checkpoint file or a folder that contains one.{hint}")

@@ -35,6 +35,8 @@ def choose_aux_folder(prepared: PreparedMerge, out: Path, aux_from: str | Path |
         CheckpointError: If no folder's config describes the output, or if the chosen folder has other labels or
             another vocabulary than the output's tensors.
     """
+    if aux_from is None and not prepared.conversion.fits_folders:
+        return None
     is_folder = not is_single_file(out)
     chosen = _choose_folder(prepared, must_fit=is_folder) if aux_from is None else _scan_named_folder(aux_from)
     if chosen is not None and not is_folder:

@@ -54,6 +54,7 @@ from spikemesh.checkpoint.recipe import (
 )
 from spikemesh.errors import CheckpointError, check_is_list
 from spikemesh.kernels.merge.methods import METHODS, UNWEIGHTED_METHODS
+from spikemesh.utils.files.hub import resolve_model_path
 
 Input = PathLike | StateDict
 PASS_EXTRA = {
@@ -223,8 +224,9 @@ def _open(context: MergeContext, item: Input, label: str) -> Checkpoint:
     """Open a path or a state dict. Messages call a state dict by its `label`, because it has no path."""
     if isinstance(item, Mapping):
         return open_state_dict(item, label)
-    reject_adapter(Path(item))
-    return context.open(Path(item))
+    path = resolve_model_path(Path(item))
+    reject_adapter(path)
+    return context.open(path)
 
 
 def _open_extras(

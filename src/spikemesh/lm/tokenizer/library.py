@@ -10,6 +10,8 @@ from collections.abc import Iterable
 from itertools import count
 from typing import Any
 
+import msgspec
+
 from spikemesh.lm.tokenizer.bpe import END_OF_TEXT, MAX_TOKEN_BYTES, Tokenizer
 
 END_OF_TEXT_NAME = "<|end of text|>"
@@ -67,6 +69,23 @@ def describe_tokenizer(tokenizer: Tokenizer) -> dict[str, Any]:
     flags = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)
     end_of_text = {"id": END_OF_TEXT, "content": END_OF_TEXT_NAME, "special": True, **flags}
     return _describe(vocabulary, merges) | {"added_tokens": [end_of_text]}
+
+
+class _Model(msgspec.Struct):
+    vocab: dict[str, int]
+    merges: list[tuple[str, str]]
+
+
+def parse_description(description: dict[str, Any]) -> Tokenizer:
+    """Invert `describe_tokenizer`. Raise `ValueError` if the untrusted `description` has other tokens than ours."""
+    try:
+        model = msgspec.convert(description["model"], _Model)
+        tokenizer = Tokenizer((model.vocab[left], model.vocab[right]) for left, right in model.merges)
+    except (KeyError, msgspec.ValidationError) as error:
+        raise ValueError(f"it is no byte-level BPE tokenizer ({error!s:.100})") from error
+    if describe_tokenizer(tokenizer)["model"]["vocab"] != model.vocab:
+        raise ValueError("its vocabulary does not follow from its merges")
+    return tokenizer
 
 
 def _describe(vocabulary: dict[str, int], merges: list[list[str]]) -> dict[str, Any]:

@@ -7,6 +7,8 @@ file.
 
 A compact file also has an index for the C runtime. The index is never merged. It is removed from the inputs, and
 computed again for the output.
+
+An export for transformers counts as a compact file if it is merged with a model file. Exports alone give an export.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import numpy as np
+import numpy.typing as npt
 
 from spikemesh import checkpoint
 from spikemesh.checkpoint.conversion import Conversion
@@ -29,7 +32,8 @@ from spikemesh.errors import CheckpointError, InvalidData, UnsupportedFormat
 from spikemesh.kernels import ALL_DTYPES
 from spikemesh.lm.tokenizer.bpe import HASH_BYTES
 from spikemesh.models.spiking.model.config import ModelConfig
-from spikemesh.models.spiking.model.file_format import read_model_file
+from spikemesh.models.spiking.model.file_format import MODEL_FILE_NAME, read_model_file
+from spikemesh.models.spiking.model.hf_folder import MODEL_TYPE, read_model_type
 from spikemesh.models.spiking.model.metadata import (
     MODEL_KEY,
     build_model_metadata,
@@ -49,6 +53,10 @@ def convert_model_files(models: Sequence[Checkpoint], mask: Checkpoint | None) -
 
     `models` are the merge's sources and its base, and `mask` is its mask file, if any. The views have that order.
     """
+    has_model_file = any(MODEL_KEY in model.metadata for model in models)
+    fits_folders = not (has_model_file and any(map(is_export, models)))
+    if not fits_folders:
+        models = [_view_as_model_file(model) if is_export(model) else model for model in models]
     files = [*models] if mask is None else [*models, mask]
     configs = {model.path: config for model in models if (config := read_config(model)) is not None}
     _require_same_tokenizer(models, configs)
@@ -65,7 +73,25 @@ def convert_model_files(models: Sequence[Checkpoint], mask: Checkpoint | None) -
     metadata[WEIGHT_FORMAT_KEY] = None if is_dense else "float"
     converted = [_remove_index(_convert(file, dense=is_dense)) for file in files]
     make_index = None if config is None or is_dense else partial(_make_index, config)
-    return Conversion(converted, metadata, _describe_blocks(configs), make_index)
+    return Conversion(converted, metadata, _describe_blocks(configs), make_index, fits_folders)
+
+
+def is_export(model: Checkpoint) -> bool:
+    """Return whether a checkpoint is a spiking model's export for transformers."""
+    return (
+        MODEL_KEY not in model.metadata
+        and TOKENIZER_HASH_NAME in model.tensors
+        and [file.path.name for file in model.files] == [MODEL_FILE_NAME]
+        and read_model_type(model.files[0].path.parent) == MODEL_TYPE
+    )
+
+
+def _view_as_model_file(export: Checkpoint) -> Checkpoint:
+    config = read_model_file(export.files[0].path).config
+    tensors = {name: export.tensors[name] for name in config.layout.compact_shapes}
+    tensors[SHUFFLE_SEED_NAME] = _view_integers(SHUFFLE_SEED_NAME, np.array(config.shuffle_seed, np.int64))
+    metadata = {**export.metadata, **build_model_metadata(config), WEIGHT_FORMAT_KEY: "float"}
+    return replace(export, tensors=dict(sorted(tensors.items())), metadata=metadata)
 
 
 def _remove_index(file: Checkpoint) -> Checkpoint:
@@ -82,11 +108,14 @@ def _make_index(config: ModelConfig, outputs: Sequence[TensorInfo]) -> TensorVie
     if {tensor.name: (tensor.dtype.numpy, tensor.shape) for tensor in outputs} != expected:
         return None
     _, index = plan_compact_file(config, "float")  # A merge orders its tensors as `write_model_file` does.
+    return _view_integers(INDEX_NAME, index)
 
+
+def _view_integers(name: str, values: npt.NDArray[np.int64]) -> TensorView:
     def read(start: int, out: memoryview) -> None:
-        np.frombuffer(out, np.uint8)[:] = index.view(np.uint8)[start : start + len(out)]
+        np.frombuffer(out, np.uint8)[:] = values.reshape(-1).view(np.uint8)[start : start + len(out)]
 
-    return TensorView(name=INDEX_NAME, dtype=ALL_DTYPES["I64"], shape=index.shape, read=read)
+    return TensorView(name=name, dtype=ALL_DTYPES["I64"], shape=values.shape, read=read)
 
 
 def read_config(file: Checkpoint) -> ModelConfig | None:

@@ -1,9 +1,10 @@
 """The causal language models of Hugging Face transformers, as a family.
 
-    source        reads a model from the Hub or from a folder, for `init` and `plan`
+    source        reads a model from the Hub or from a folder
     files         says which files a run passes to its nodes, and what they may contain
     family        the `Family`
-    architecture  builds, measures and loads the module. Only this imports torch.
+    architecture  builds, measures and loads the module. Only this and `sampling` import torch.
+    sampling      generates text as the library does
     tokenizer     the tokenizer and the chat template
     sandbox       the subprocess in which libraries interpret untrusted files
     progress      hides the libraries' progress bars

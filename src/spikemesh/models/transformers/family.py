@@ -141,10 +141,14 @@ class TransformersFamily(Family):
         return self.architecture.roles
 
     def iter_initial_tensors(self, text: TokenizedText, *, seq_len: int, seed: int) -> Iterator[tuple[str, Any]]:
-        from spikemesh.models.transformers.architecture import load_pretrained
-
         if not self.config.pretrained:
             return super().iter_initial_tensors(text, seq_len=seq_len, seed=seed)
+        return self.iter_pretrained_tensors()
+
+    def iter_pretrained_tensors(self) -> Iterator[tuple[str, Any]]:
+        """Yield the name and the float32 values of each parameter in the files of `fetch_weights`."""
+        from spikemesh.models.transformers.architecture import load_pretrained
+
         module = load_pretrained(self.architecture.config, self.fetch_weights())
         return ((name, values.detach().contiguous().numpy()) for name, values in module.named_parameters())
 

@@ -1,4 +1,4 @@
-"""Read the model that a user has named: `hf:OWNER/NAME`, or a folder. Only `init` and `plan` contact the Hub for it."""
+"""Read the model that a user has named: `hf:OWNER/NAME`, or a folder. A run's nodes never contact the Hub for it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from spikemesh.errors import InvalidData, ModelMismatch, require_extras
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.lm.registry import MAX_FILES_BYTES, NAME_PATTERN
 from spikemesh.lm.tokenizer.files import CHAT_TEMPLATE, TOKENIZER, TOKENIZER_CONFIG, read_settings
-from spikemesh.lm.tokenizer.sandbox import describe_error
 from spikemesh.lm.train.config import TrainConfig
 from spikemesh.models.transformers.family import TRIALS, TRIALS_LOCK, TransformersFamily
 from spikemesh.models.transformers.files import (
@@ -30,9 +29,9 @@ from spikemesh.models.transformers.files import (
     read_generation_config,
 )
 from spikemesh.models.transformers.progress import hide_progress_bars
+from spikemesh.utils.files.hub_models import HUB_PREFIX, fetch_model
 from spikemesh.utils.files.os_errors import os_errors
 
-HUB_PREFIX = "hf:"
 WEIGHTS = "model.safetensors"
 WEIGHTS_INDEX = "model.safetensors.index.json"
 ADAPTER_CONFIG = "adapter_config.json"
@@ -73,7 +72,7 @@ def load_model_preset(location: str, preset: str | Path | None, overrides: Mappi
     """Return the model at `location`, with defaults that suit it. Its weights are downloaded on first use."""
     require_extras("train", "hf", what="a model of Hugging Face transformers")
     with hide_progress_bars():  # Only the download of the weights takes long enough for one.
-        folder = _fetch(location, SOURCE_FILES)
+        folder = fetch_model(location, SOURCE_FILES)
     files = _read_files(folder, SOURCE_FILES)
     if ADAPTER_CONFIG in files:
         hint = "Train it with `spikemesh.attach`, or merge it into its base model first."
@@ -111,19 +110,6 @@ def choose_defaults(family: TransformersFamily, train: TrainConfig) -> dict[str,
         defaults["train.batch_size"] = 16
         defaults["train.budget_tokens"] = 20 * family.num_parameters  # Hoffmann et al. 2022
     return defaults
-
-
-def _fetch(location: str, names: list[str], commit: str | None = None) -> Path:
-    """Return a folder with those of the named files that the model has."""
-    if not location.startswith(HUB_PREFIX):
-        return Path(location)
-    from huggingface_hub import snapshot_download
-
-    try:
-        return Path(snapshot_download(location.removeprefix(HUB_PREFIX), revision=commit, allow_patterns=names))
-    except Exception as error:  # The library passes on the errors of its HTTP client.
-        hint = "Check its name and your connection. A gated model needs a login (HF_TOKEN or hf auth login)."
-        raise ModelMismatch(f"cannot download {location}: {describe_error(error)}", hint=hint) from error
 
 
 def _read_files(folder: Path, names: list[str]) -> dict[str, bytes]:
@@ -165,7 +151,7 @@ def _iter_dropped_settings(source: Mapping[str, bytes], kept: Mapping[str, bytes
 
 
 def _fetch_weights(location: str, commit: str) -> list[Path]:
-    folder = _fetch(location, [WEIGHTS, WEIGHTS_INDEX], commit)
+    folder = fetch_model(location, [WEIGHTS, WEIGHTS_INDEX], commit)
     if (folder / WEIGHTS).is_file():
         return [folder / WEIGHTS]
     index = _read_files(folder, [WEIGHTS_INDEX])
@@ -175,5 +161,5 @@ def _fetch_weights(location: str, commit: str) -> list[Path]:
     names = sorted(set(read_settings(index, WEIGHTS_INDEX, _WeightsIndex).weight_map.values()))
     if not names or not all(re.fullmatch(r"[\w.-]+\.safetensors", name) for name in names):
         raise InvalidData(f"the model's {WEIGHTS_INDEX} must name safetensors files in its own folder.")
-    _fetch(location, names, commit)
+    fetch_model(location, names, commit)
     return [folder / name for name in names]

@@ -22,6 +22,7 @@ from typer.core import TyperCommand
 
 from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.files.hub import is_remote_dataset
+from spikemesh.utils.files.hub_models import is_hub_model
 from spikemesh.utils.system.terminal import expand_argument
 
 PATH_TYPES = ("path", "file", "directory")
@@ -95,7 +96,8 @@ class Subcommand(TyperCommand):
         for parameter in self.params:
             for value in _as_sequence(ctx.params.get(parameter.name or "")):
                 is_remote = parameter.metavar == DATASET_METAVAR and is_remote_dataset(str(value))
-                problem = find_problem(value, is_path=takes_path(parameter) and not is_remote)
+                is_local = takes_path(parameter) and not is_remote and not is_hub_model(str(value))
+                problem = find_problem(value, is_path=is_local)
                 if problem:
                     raise typer.BadParameter(problem, ctx=ctx, param=parameter)
         return remaining

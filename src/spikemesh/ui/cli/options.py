@@ -76,8 +76,8 @@ NODE_ARGUMENT: Any = typer.Argument(
     metavar="[FOLDER]", help="The node's folder. Default: the one that `spikemesh join TICKET` has chosen."
 )
 MODEL_HELP = (
-    "A spikemesh model file, a restore point, a node's folder to use its current model, or `storybook` for the shipped "
-    "model."
+    "A node's folder to use its current model, a restore point, a model file, an exported folder, any causal language "
+    "model of Hugging Face transformers as a folder or as hf:OWNER/NAME, or `storybook` for the shipped model."
 )
 MODEL_ARGUMENT: Any = typer.Argument(metavar="MODEL", help=MODEL_HELP)
 JSON_OPTION = typer.Option("--json", help="Print the result as JSON.")

@@ -1,7 +1,7 @@
 """Find models in the local Hugging Face Hub cache by repository id, such as `distilbert/distilgpt2`.
 
 The cache keeps the files of each downloaded commit in the folder `models--OWNER--NAME/snapshots/COMMIT`. A checkpoint
-merge can therefore take an id in place of a path, and show the id in its messages. Nothing is downloaded.
+merge can therefore take an id in place of a path, and show the id in its messages.
 
 This module also tells a Hub dataset and a URL from a local path, and checks that a local dataset exists.
 """
@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from spikemesh.errors import DataError
+from spikemesh.utils.files.hub_models import fetch_model, is_hub_model
 from spikemesh.utils.files.os_errors import os_errors
 
 REPO_ID = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)
@@ -31,7 +32,12 @@ Repetitions are bounded, so crafted text cannot make matching slow.
 
 
 def resolve_model_path(path: Path) -> Path:
-    """If `path` does not exist but is the id of a cached model, return its snapshot folder. Otherwise return `path`."""
+    """If `path` does not exist but is the id of a cached model, return its snapshot folder. Otherwise return `path`.
+
+    `hf:OWNER/NAME` is downloaded first.
+    """
+    if is_hub_model(path):
+        return fetch_model(path)
     with os_errors("opening", path):
         if path.exists() or not is_repo_id(path):
             return path

@@ -10,7 +10,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import CheckpointError, ModelMismatch
@@ -25,13 +24,13 @@ from spikemesh.models.generation import DEFAULT_TEMPERATURE
 from spikemesh.models.loading import SavedModel
 from spikemesh.models.spiking.export.card import describe_spiking_model
 from spikemesh.models.spiking.inference.check import compute_runtime_nats
-from spikemesh.models.spiking.model import ModelConfig, ModelWeights, Role
+from spikemesh.models.spiking.model import ModelConfig, ModelWeights
+from spikemesh.models.spiking.model.hf_folder import describe_config, list_constants
 from spikemesh.swarm.codec import iter_tensor_file_parts
 from spikemesh.utils.files.atomic import Data, write_file_atomic, write_folder_atomic
 from spikemesh.utils.files.capacity import check_space
 from spikemesh.utils.files.hub import check_dataset_exists
 from spikemesh.utils.files.os_errors import check_writable, os_errors
-from spikemesh.utils.files.safetensors_header import TOKENIZER_HASH_NAME
 from spikemesh.utils.progress import SILENT, Progress
 
 if TYPE_CHECKING:
@@ -49,12 +48,6 @@ FILE_NAMES = frozenset(
         "tokenizer_config.json",
     }
 )
-CONFIG_FIELDS = (
-    *("vocab_size", "d_model", "d_embedding", "d_ff", "num_layers", "num_groups", "conv_size"),
-    *("max_event", "gate", "norm", "d_memory", "copy_length"),
-    "shuffle_seed",  # Only `spikemesh merge` reads it, to refuse models that connect different neurons.
-)
-"""The attributes of `ModelConfig` that go into `config.json`."""
 SPECIAL_ROLES = ("bos", "eos", "pad")
 """The end-of-text token has all of these roles."""
 TOKEN_IDS = {f"{role}_token_id": END_OF_TEXT for role in SPECIAL_ROLES}
@@ -169,24 +162,13 @@ def _check_destination(out: Path, *, force: bool) -> None:
 
 
 def _convert_tensors(weights: ModelWeights) -> dict[str, npt.NDArray[Any]]:
-    """Return the parameters, the hash of the tokenizer, and the shuffles.
-
-    spikemesh derives the shuffles of the block-sparse matrices' inputs from a seed. Storing them spares the exported
-    code that step.
-    """
-    layout = weights.config.layout
-    tensors: dict[str, npt.NDArray[Any]] = {name: weights.get_floats(name) for name in layout.tensor_shapes}
-    for matrix in layout.matrices.values():
-        if matrix.role is not Role.HEAD:
-            tensors[f"{matrix.source}_shuffle"] = layout.get_permutation(matrix)
-    tensors[TOKENIZER_HASH_NAME] = np.array(weights.config.tokenizer.hash, np.int64)
-    return tensors
+    parameters = {name: weights.get_floats(name) for name in weights.config.layout.tensor_shapes}
+    return {**parameters, **list_constants(weights.config)}
 
 
 def _build_config(config: ModelConfig) -> dict[str, Any]:
     """Return the fields of `SpikemeshConfig`."""
     return {
-        "model_type": "spikemesh",
         "architectures": ["SpikemeshForCausalLM"],
         "auto_map": {
             "AutoConfig": f"{MODULE}.SpikemeshConfig",
@@ -194,7 +176,7 @@ def _build_config(config: ModelConfig) -> dict[str, Any]:
         },
         "dtype": "float32",
         **TOKEN_IDS,
-        **{name: getattr(config, name) for name in CONFIG_FIELDS},
+        **describe_config(config),
     }
 
 

@@ -20,7 +20,13 @@ import numpy.typing as npt
 
 from spikemesh.errors import CheckpointError, InvalidData, UnsupportedFormat, advise_upgrade
 from spikemesh.models.spiking.model.config import ModelConfig
-from spikemesh.models.spiking.model.metadata import build_model_metadata, parse_model_metadata
+from spikemesh.models.spiking.model.hf_folder import (
+    MODEL_TYPE,
+    parse_exported_tensors,
+    read_exported_config,
+    read_model_type,
+)
+from spikemesh.models.spiking.model.metadata import MODEL_KEY, build_model_metadata, parse_model_metadata
 from spikemesh.models.spiking.model.quantization import SCALE_SUFFIX, QuantizedTensor, WeightFormat, get_stored_shapes
 from spikemesh.models.spiking.model.runtime_index import INDEX_NAME, plan_compact_file
 from spikemesh.models.spiking.model.weights import DenseView, Floats, ModelWeights, check_stored_shapes, require_finite
@@ -37,6 +43,8 @@ MODEL_FILE_NAME = "model.safetensors"
 
 def read_model_file(path: Path) -> ModelWeights:
     """Memory-map and validate a model file, or the file `model.safetensors` in a folder.
+
+    That folder may be an export for transformers, which has its config in other files.
 
     A dense file is converted to the compact form. The result stays valid if the file is deleted or replaced by
     renaming, but not if another program rewrites it in place.
@@ -65,6 +73,8 @@ def _map_model(path: Path) -> ModelWeights:
         data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if file.peek(1) else b"")
     arrays = view_weights(data)
     metadata = read_metadata(data)
+    if MODEL_KEY not in metadata and read_model_type(path.parent) == MODEL_TYPE:
+        return parse_exported_tensors(read_exported_config(path.parent), arrays)
     config = parse_model_metadata(metadata)
     if WEIGHT_FORMAT_KEY not in metadata:
         return ModelWeights.from_dense(config, arrays)

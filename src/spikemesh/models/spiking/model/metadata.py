@@ -27,8 +27,7 @@ def parse_model_metadata(metadata: Mapping[str, str]) -> ModelConfig:
     if text is None:
         raise InvalidData(
             f"its metadata has no config under {MODEL_KEY!r}, so it is not a model file of one of spikemesh's own "
-            "spiking models. Load other models, and exports in the Hugging Face format, with a library such as "
-            "transformers"
+            "spiking models. For a model in the Hugging Face format, pass the folder that also has its config.json"
         )
     try:
         if len(text) > MAX_CONFIG_BYTES:

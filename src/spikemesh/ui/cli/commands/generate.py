@@ -90,8 +90,8 @@ def generate(
 ) -> None:
     """Generate text with a trained model, or watch its spikes.
 
-    The model generates one token at a time, until it ends the text or reaches --length. Unless it is recurrent, it
-    sees only the last train.seq_len tokens. The speed is shown in a terminal, and included in --json.
+    The model generates one token at a time, until it ends the text or reaches --length. Unless it is recurrent or
+    pretrained, it sees only the last train.seq_len tokens. The speed is shown in a terminal, and included in --json.
 
     With --watch, each line shows one token of the text, with a dot for each neuron that fired. A wider terminal shows
     more neurons. If the model has a copy head, the line of a repeated token also shows how much of its odds it owes to

@@ -82,7 +82,8 @@ def init(
         Path | None,
         typer.Option(
             "--from",
-            help="Start from a trained model: another run's folder, one of its restore points, a model file, or "
+            help="Start from a trained model: another run's folder, one of its restore points, a model file, an "
+            "exported folder, hf:OWNER/NAME, or "
             "`storybook` for the shipped model. The new run keeps the model's tokenizer and predictions. A spiking "
             "model grows if --preset or --set ask for more blocks or for whole multiples of its widths. "
             "A run also passes on its name, its credit, whether it is public, its node's options, its current "

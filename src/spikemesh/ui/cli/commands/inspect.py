@@ -31,8 +31,8 @@ def inspect(
         Path,
         typer.Argument(
             metavar="PATH",
-            help="A checkpoint: a .safetensors, .pt, .bin or .index.json file, a folder, or `storybook` for the "
-            "shipped model.",
+            help="A checkpoint: a .safetensors, .pt, .bin or .index.json file, a folder, hf:OWNER/NAME, or "
+            "`storybook` for the shipped model.",
         ),
     ],
     as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
@@ -60,10 +60,11 @@ def inspect(
 def _describe_model(path: Path) -> dict[str, Any] | None:
     """Return the sizes and weight format of a spikemesh model, or None if `path` holds no usable one."""
     from spikemesh.checkpoint import open_checkpoint
+    from spikemesh.models.spiking.merging import is_export
     from spikemesh.models.spiking.model import MODEL_KEY, read_model_file
 
     with closing(open_checkpoint(path)) as checkpoint:
-        if MODEL_KEY not in checkpoint.metadata:
+        if MODEL_KEY not in checkpoint.metadata and not is_export(checkpoint):
             return None
     try:
         weights = read_model_file(checkpoint.files[0].path)

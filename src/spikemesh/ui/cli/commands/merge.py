@@ -60,8 +60,8 @@ def merge(
         list[Path],
         typer.Argument(
             metavar="INPUTS...",
-            help="Checkpoints: .safetensors, .pt, .bin or .index.json files, folders, or `storybook` for the shipped "
-            "model.",
+            help="Checkpoints: .safetensors, .pt, .bin or .index.json files, folders, hf:OWNER/NAME, or `storybook` "
+            "for the shipped model.",
         ),
     ],
     *,
