@@ -6,6 +6,7 @@ without PyTorch installed.
 - `io` reads and writes the files, and `hf` knows the conventions of Hugging Face and PyTorch.
 - `plan` finds the sources of a merge, decides how to produce each output tensor, and refuses meaningless merges.
 - `engine` streams the tensor data through the merge kernel into a sink, and `report` describes the result.
+- `pruning` chooses the values that the option `density` keeps.
 - `recipe` is the description of a merge that its output stores.
 - `merge`, `verify` and `inspect` are the entry points.
 """

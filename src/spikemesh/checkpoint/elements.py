@@ -74,7 +74,7 @@ def _build_fp8_table(dtype: DType) -> npt.NDArray[np.float32]:
 
 def is_not_finite(data: Bytes, dtype: DType) -> Flags:
     """Return a flag for each element that is NaN or infinite."""
-    magnitudes, limit = _strip_sign(data, dtype)
+    magnitudes, limit = strip_sign(data, dtype)
     result: Flags = magnitudes >= limit
     return result
 
@@ -83,7 +83,7 @@ def _get_sign_bit(dtype: DType) -> int:
     return 1 << (8 * dtype.size_bytes - 1)
 
 
-def _strip_sign(data: Bytes, dtype: DType) -> tuple[Bits, int]:
+def strip_sign(data: Bytes, dtype: DType) -> tuple[Bits, int]:
     """Return the bit patterns without their sign bits, and the smallest pattern that is not finite."""
     bits: Bits = data.view(f"<u{dtype.size_bytes}")
     return np.bitwise_and(bits, bits.dtype.type(_get_sign_bit(dtype) - 1)), NON_FINITE_BITS[dtype.name]
@@ -91,7 +91,7 @@ def _strip_sign(data: Bytes, dtype: DType) -> tuple[Bits, int]:
 
 def count_infinite(data: Bytes, dtype: DType) -> int:
     """Count the positive and negative infinities."""
-    magnitudes, limit = _strip_sign(data, dtype)
+    magnitudes, limit = strip_sign(data, dtype)
     return int(np.count_nonzero(magnitudes == limit)) if dtype.name in DTYPES_WITH_INFINITY else 0
 
 

@@ -2,7 +2,7 @@
 
 A *sink* receives the output bytes. `merge` passes one that writes them, and `verify` one that compares them with a
 file. The work is split into tiles. Each thread holds one tile per input, so memory use does not depend on the size of
-the model.
+the model. Only a tensor that is pruned is held whole.
 
 Besides its inputs, a merge can read a base model and a mask file. The default merge method skips an input's value if
 the value is zero. With a base, it instead skips values that equal the base's value. The mask marks the elements at
@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from functools import cached_property, partial
 
 import numpy as np
@@ -36,6 +36,8 @@ from spikemesh.checkpoint.io.tiles import Buffers, Bytes, Tile, iter_tiles, para
 from spikemesh.checkpoint.plan.prepare import PreparedMerge
 from spikemesh.checkpoint.plan.sources import BASE_INDEX, MASK_INDEX
 from spikemesh.checkpoint.plan.tensors import IntegerRule, MergedTensor
+from spikemesh.checkpoint.pruning import find_smallest, iter_pruned_groups
+from spikemesh.utils.files.capacity import require_memory
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import Method, combine, scan
 from spikemesh.utils.progress import Progress
@@ -49,6 +51,10 @@ Threads call it concurrently and in any order. `data` is valid only during the c
 
 OUTPUT_SLOT = -3
 """The key of a thread's output buffer. Read buffers use the file's index: -1 for the base, -2 for the mask."""
+
+
+def _iter_output_tiles(tensor: MergedTensor) -> Iterator[Tile]:
+    return iter_tiles(tensor.result.num_elements, CHUNK_BYTES // tensor.smallest_element_bytes)
 
 
 class Engine:
@@ -107,7 +113,12 @@ class Engine:
         # A view, such as a dequantized tensor, is read in addition to its stored tensor, and can be far larger.
         views = [t for tensor in prepared.plan.tensors for t in tensor.operands if isinstance(t, TensorView)]
         self._progress.begin(label, prepared.input_bytes + sum(view.size_bytes for view in views))
-        parallel_for_each(self._iter_tasks(), lambda task, buffers: task(buffers), num_threads=num_threads)
+        density = prepared.settings.max_density
+        groups = [] if density is None else list(iter_pruned_groups(prepared.plan))
+        tasks = self._iter_tasks(skipped={tensor.name for group in groups for tensor in group})
+        parallel_for_each(tasks, lambda task, buffers: task(buffers), num_threads=num_threads)
+        for group in groups:
+            self._merge_and_prune(group, density or 1, num_threads)
 
         expected = {index: source.content_hash for index, source in enumerate(prepared.sources)}
         expected |= {BASE_INDEX: prepared.settings.base, MASK_INDEX: prepared.settings.mask}
@@ -120,15 +131,16 @@ class Engine:
         if len({self.content_hashes[index] for index in range(len(prepared.sources))}) < len(prepared.sources):
             raise InvalidData("two inputs changed and became identical while they were being read. Try again.")
 
-    def _iter_tasks(self) -> Iterator[Callable[[Buffers], object]]:
-        """Yield one task per tile.
+    def _iter_tasks(self, skipped: Container[str]) -> Iterator[Callable[[Buffers], object]]:
+        """Yield one task per tile, except for the output tensors `skipped`.
 
         Integer tensors go first, so that the merge fails early if the inputs have conflicting integers. These tensors
         are usually small.
         """
         for tensor in sorted(self._prepared.plan.tensors, key=lambda tensor: tensor.dtype.kind == "float"):
-            for tile in iter_tiles(tensor.result.num_elements, CHUNK_BYTES // tensor.smallest_element_bytes):
-                yield partial(self._merge_tile, tensor, tile)
+            if tensor.name not in skipped:
+                for tile in _iter_output_tiles(tensor):
+                    yield partial(self._merge_tile, self._emit, tensor, tile)
         used = {id(source) for tensor in self._prepared.plan.tensors for source in tensor.operands}
         for index, file in self._prepared.files.items():
             for unused in file.tensors.values():
@@ -148,7 +160,32 @@ class Engine:
         self._progress.advance(len(data))
         return data
 
-    def _merge_tile(self, tensor: MergedTensor, tile: Tile, buffers: Buffers) -> None:
+    def _merge_and_prune(self, group: Sequence[MergedTensor], density: float, num_threads: int | None) -> None:
+        """Merge a weight and its pruning mask, if it has one. Set both to zero where the weight is small."""
+        weight = group[0].result
+        require_memory(4 * weight.size_bytes + 2 * weight.num_elements, f"pruning {weight.name[:200]!r}")
+        merged = {tensor.name: np.empty(tensor.result.size_bytes, np.uint8) for tensor in group}
+
+        def store(name: str, start: int, data: Bytes) -> None:
+            merged[name][start : start + len(data)] = data
+
+        for tensor in group:
+            merge_tile = partial(self._merge_tile, store, tensor)
+            parallel_for_each(_iter_output_tiles(tensor), merge_tile, num_threads=num_threads)
+        is_dropped = find_smallest(merged[weight.name], weight.dtype, density)
+        for tensor in group:
+            data = merged[tensor.name]
+            data.view(f"u{tensor.result.dtype.size_bytes}")[is_dropped] = 0
+            if tensor.dtype.kind == "float":
+                self.nonzero[tensor.name] = scan(data, tensor.result.dtype).nonzero
+            for start in range(0, len(data), CHUNK_BYTES):
+                self._emit(tensor.name, start, data[start : start + CHUNK_BYTES])
+
+    def _emit(self, name: str, start: int, data: Bytes) -> None:
+        self.checksum.add(name, start, data)
+        self._sink(name, start, data)
+
+    def _merge_tile(self, sink: Sink, tensor: MergedTensor, tile: Tile, buffers: Buffers) -> None:
         values = [self._read(index, source, tile, buffers) for index, source in tensor.sources]
         element_bytes = tensor.result.dtype.size_bytes
         start = tile.start * element_bytes
@@ -159,8 +196,7 @@ class Engine:
             self._merge_floats(tensor, tile, values, out, buffers)
         else:
             out[:] = self._merge_integers(tensor, tile, values)
-        self.checksum.add(tensor.name, start, out)
-        self._sink(tensor.name, start, out)
+        sink(tensor.name, start, out)
 
     def _copy(self, tensor: MergedTensor, tile: Tile, data: Bytes, out: Bytes) -> None:
         """Copy a tile, including NaN and infinity, and cast it to the output dtype if necessary."""

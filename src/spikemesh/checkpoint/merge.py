@@ -20,14 +20,14 @@ import numpy as np
 from spikemesh.checkpoint.context import MergeContext, PathLike
 from spikemesh.checkpoint.conversion import Converter, refuse_compact_files
 from spikemesh.checkpoint.engine import Engine
-from spikemesh.checkpoint.hf import model_config
+from spikemesh.checkpoint.hf import chat, model_config
 from spikemesh.checkpoint.io.destination import check_destination, require_inputs_kept
 from spikemesh.checkpoint.io.filenames import choose_output_stem
 from spikemesh.checkpoint.io.loader import find_checkpoint
 from spikemesh.checkpoint.io.state_dict import is_torch_tensor, make_array, require_numpy_dtypes
 from spikemesh.checkpoint.io.tiles import Bytes
 from spikemesh.checkpoint.io.writer import CheckpointWriter
-from spikemesh.checkpoint.plan.auxiliary import choose_aux_folder, describe_omitted_config
+from spikemesh.checkpoint.plan.auxiliary import choose_aux_folder, describe_omitted_config, list_related_folders
 from spikemesh.checkpoint.plan.config_checks import check_settings
 from spikemesh.checkpoint.plan.options import MergeOptions, check_options
 from spikemesh.checkpoint.plan.prepare import Input, PreparedMerge, prepare_merge
@@ -77,8 +77,8 @@ def merge(
             given and allows negative weights. If `weights` is given, the weights of duplicate inputs add up. If it is
             None, duplicate inputs count once.
         aux_from: The folder to copy the config, tokenizer and other auxiliary files from. By default, they come from
-            one input that has all tensors of the output. Required if there is no such input, or if the configs disagree
-            on a setting such as `rope_theta`.
+            one input that has all tensors of the output. Required if there is no such input, or if the chat templates
+            differ, or if the configs differ in a setting that is not known to be harmless.
         shard_bytes: Maximum size of each output shard.
         force: Overwrite `out` if it exists. A source, the base or the mask is never overwritten.
         converter: Converts compact spikemesh model files. `spikemesh.merge` sets it, so leave it out.
@@ -195,9 +195,15 @@ def _merge_to_disk(
         engine = Engine(prepared, writer.write, context.progress, writer.get_page_offset)
         engine.run("merging", context.num_threads)
         config, changes = _update_config(model_config.read_config(aux_files), prepared, engine)
+        aux_updates = {model_config.NAME: config} if changes else {}
+        if aux_folder is not None and aux_files:
+            related = list_related_folders(prepared, aux_folder, with_base=True)
+            generation_config, stop_changes = chat.add_stop_tokens(aux_folder, related)
+            aux_updates |= {chat.GENERATION_CONFIG: generation_config} if stop_changes else {}
+            changes += stop_changes
         metadata = prepared.build_metadata(prepared.build_recipe(engine.content_hashes), engine.checksum.hexdigest())
         context.close()  # The old output may be an input, and Windows cannot rename a folder in which a file is open.
-        writer.finish(metadata, {model_config.NAME: config} if changes else {})
+        writer.finish(metadata, aux_updates)
     finally:
         writer.discard()
     report = build_report(prepared, engine, out, context.start_time)

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from fractions import Fraction
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 
@@ -95,6 +96,8 @@ class MergeRecipe:
     integers: str = "counters"
     allow_non_finite: bool = False
     keep_unmatched: bool = False
+    max_density: Annotated[float, msgspec.Meta(gt=0, le=1)] | None = None
+    """The option `density`."""
 
     def join(self, other: MergeRecipe) -> MergeRecipe:
         """Return the union of two recipes. Raise `CheckpointError` if they differ in any of `MATCHING_FIELDS`."""
@@ -137,9 +140,9 @@ class MergeRecipe:
         return {name: getattr(self, name) for name in OPTION_FIELDS}
 
 
-OPTION_FIELDS = ("strip_prefix", "exclude", "take", "integers", "allow_non_finite", "keep_unmatched")
+OPTION_FIELDS = ("strip_prefix", "exclude", "take", "integers", "allow_non_finite", "keep_unmatched", "max_density")
 """The fields that are serialized only if they differ from their default."""
-MATCHING_FIELDS = ("method", "base", "mask", "dtype", "exclude", "take", "integers")
+MATCHING_FIELDS = ("method", "base", "mask", "dtype", "exclude", "take", "integers", "max_density")
 """The fields that must be equal for two recipes to be joined."""
 DEFAULT_RECIPE = MergeRecipe(method="active-mean", sources=frozenset())
 

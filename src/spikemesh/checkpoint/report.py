@@ -71,7 +71,7 @@ class MergeReport:
     aux_files: AuxFolder | None = None
     """The folder that the config, tokenizer and so on were copied from. None without one, or for a merge in memory."""
     config_changes: tuple[model_config.ConfigChange, ...] = ()
-    """The entries of config.json that were updated to match the output tensors."""
+    """The entries of config.json that were updated to match the output tensors, and any added stop tokens."""
     bytes_read: int
     bytes_written: int
     seconds: float

@@ -192,6 +192,13 @@ def test_base_with_reordered_classes_is_rejected(folder: Path) -> None:
         ({"rope_theta": 1e4}, {"rope_theta": 1e4, "rope_scaling": {"type": "yarn"}}, "rope_type is 'default'"),
         ({"hidden_act": "relu"}, {"hidden_act": "gelu"}, "hidden_act is 'relu'"),
         ({"text_config": {"n_head": 2}}, {"text_config": {"n_head": 4}}, "text_config.n_head is 2"),
+        (
+            {"rope_scaling": {"type": "linear", "factor": 2}},
+            {"rope_parameters": {"rope_type": "linear", "factor": 8}},
+            "rope_scaling.factor is 2 .* but 8",
+        ),
+        ({"n_head": 2, "a_future_setting": [1]}, {"n_head": 2}, "a_future_setting is .* but not set"),
+        ({"n_head": 2, "sliding_window": None}, {"n_head": 2}, "sliding_window is None"),
     ],
 )
 def test_different_settings_need_a_choice_of_config(folder: Path, one: Any, other: Any, message: str) -> None:
@@ -207,7 +214,7 @@ def test_different_settings_need_a_choice_of_config(folder: Path, one: Any, othe
 
 
 def test_equivalent_settings_are_accepted(folder: Path) -> None:
-    a = write_model(folder / "a", {"w": floats(1)}, hidden_act="gelu", rope_theta=10000, dropout=0, n_head=2)
+    a = write_model(folder / "a", {"w": floats(1)}, hidden_act="gelu", rope_theta=10000, dropout=0, use_cache=False)
     rope = {"rope_theta": 1e4, "rope_type": "default"}
     b = write_model(folder / "b", {"w": floats(3)}, hidden_act="gelu_new", rope_parameters=rope, dropout=0.1)
     np.testing.assert_equal(merge([a, b], out=None).tensors, {"w": [2]})

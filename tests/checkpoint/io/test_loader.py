@@ -189,11 +189,10 @@ def test_duplicate_tensor_names_are_rejected(folder: Path, value: Any) -> None:
     ("tensor", "detail"),
     [
         (torch.ones(2, dtype=torch.complex64), "torch.complex64"),
-        (torch.eye(2).to_sparse(), "torch.sparse_coo"),
         (torch.ones(2, device="meta"), "meta"),
     ],
 )
-def test_complex_sparse_and_meta_tensors_are_rejected(folder: Path, tensor: torch.Tensor, detail: str) -> None:
+def test_complex_and_meta_tensors_are_rejected(folder: Path, tensor: torch.Tensor, detail: str) -> None:
     with pytest.raises(InvalidData, match=rf"tensor 'w' is unsupported \(.*{detail}.*dense CPU tensor"):
         open_checkpoint(write_torch(folder / "a.pt", {"w": tensor}))
 

@@ -38,9 +38,9 @@ class ConfigChange:
     after: str
 
 
-def read_config(files: Mapping[str, AuxFile]) -> bytes | None:
-    """Return the contents of `config.json` in UTF-8, or None if it is missing, too large or not a JSON object."""
-    file = files.get(NAME)
+def read_config(files: Mapping[str, AuxFile], name: str = NAME) -> bytes | None:
+    """Return the contents of a JSON file in UTF-8, or None if it is missing, too large or not a JSON object."""
+    file = files.get(name)
     if file is None or file.size_bytes > MAX_BYTES:
         return None
     text = to_utf8(file.read())

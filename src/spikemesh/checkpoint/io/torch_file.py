@@ -2,12 +2,15 @@
 
 The file is memory-mapped and loaded with `weights_only=True`, so it cannot run code. Nested containers are flattened
 into dotted names: `{"model": {"w": t}, "optimizer": {"state": {0: {"exp_avg": m}}}}` becomes `model.w` and
-`optimizer.state.0.exp_avg`. Values that are not tensors are listed in `Checkpoint.ignored`.
+`optimizer.state.0.exp_avg`. Values that are not tensors are listed in `Checkpoint.ignored`. A sparse tensor is read
+as its dense form.
 """
 
 from __future__ import annotations
 
+import math
 import re
+import warnings
 import zipfile
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
@@ -19,6 +22,7 @@ from typing import Any
 import numpy as np
 
 from spikemesh.checkpoint.io.source import Checkpoint, FileStamp, Reader, Tensor
+from spikemesh.checkpoint.io.sparse import list_parts, make_sparse_reader
 from spikemesh.errors import InvalidData, require_extras
 from spikemesh.kernels import ALL_DTYPES
 
@@ -47,6 +51,9 @@ MAX_DEPTH = 32
 MAX_VALUES = 1 << 20
 MAX_NAME_CHARACTERS = 100_000_000
 """The total length of all names. This is about what the header of a safetensors file can hold."""
+MAX_SPARSE_GROWTH = 10_000
+FREE_SPARSE_BYTES = 256 << 20
+"""Beyond this size, the dense forms of a file's sparse tensors may be `MAX_SPARSE_GROWTH` times as large as it."""
 RESERVED_NAME = "__metadata__"
 """The header key that safetensors reserves for metadata."""
 
@@ -71,7 +78,9 @@ def _load(path: Path, *, mmap: bool) -> Any:
     import torch
 
     try:
-        return torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
+        # `make_sparse_reader` checks sparse tensors once their sizes are known to be bounded. torch warns about them.
+        with torch.sparse.check_sparse_tensor_invariants(False), warnings.catch_warnings(action="ignore"):
+            return torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
     except Exception as error:  # noqa: BLE001  A malicious file can make the unpickler raise any exception.
         reason = _summarize_error(error)
     # This has no cause, because the frames of torch's error would keep the file mapped.
@@ -113,18 +122,27 @@ def _build_checkpoint(path: Path, stamp: FileStamp, loaded: Any, entry_sizes: fr
         readers[name](start, out)
 
     ignored: set[str] = set()
+    spare_sparse_bytes = max(FREE_SPARSE_BYTES, MAX_SPARSE_GROWTH * stamp.size)
     for name, value in _flatten(loaded, path):
         if not isinstance(value, torch.Tensor):
             ignored.add(name)
         elif name in tensors:
             raise InvalidData(f"{path} has two tensors named {name[:200]!r} after nested keys are joined with dots.")
         else:
+            parts = list_parts(value)
+            if value.layout != torch.strided:
+                spare_sparse_bytes -= math.prod(value.shape) * value.element_size()
+                if spare_sparse_bytes < 0:
+                    raise InvalidData(
+                        f"the sparse tensors of {path}, such as {name[:200]!r}, would be more than "
+                        f"{MAX_SPARSE_GROWTH:,} times as large as the file in their dense form."
+                    )
             tensor = wrap_torch_tensor(path, name, value, stamp.size)
             readers[name] = tensor.read
             tensors[name] = replace(tensor, read=partial(read, name))
             # Each tensor storage should be one ZIP entry. If no entry has the size that the storage claims, the
             # claimed size is wrong, and reading the memory-mapped tensor could run past the end of its entry.
-            if entry_sizes is not None and value.untyped_storage().nbytes() not in entry_sizes:
+            if entry_sizes is not None and any(part.untyped_storage().nbytes() not in entry_sizes for part in parts):
                 raise InvalidData(f"{path} contains only part of tensor {name[:200]!r}. Download or copy it again.")
     return Checkpoint(
         path=path,
@@ -189,8 +207,8 @@ def wrap_torch_tensor(path: Path, name: str, tensor: TorchTensor, max_bytes: int
     Args:
         path: The source file, for error messages.
         name: The tensor's name in the checkpoint.
-        tensor: A dense CPU tensor. It does not have to be contiguous.
-        max_bytes: The largest size that the tensor may have, normally the size of its file. The limit is needed
+        tensor: A CPU tensor. It does not have to be contiguous. The values of a sparse one are copied.
+        max_bytes: The largest size of its stored values, normally the size of its file. The limit is needed
             because a tensor made with `expand()` takes a few bytes in the file, but can be huge when it is read.
 
     Raises:
@@ -199,23 +217,29 @@ def wrap_torch_tensor(path: Path, name: str, tensor: TorchTensor, max_bytes: int
     import torch
 
     dtype = str(tensor.dtype)
-    if dtype not in DTYPE_NAMES or tensor.layout != torch.strided or tensor.device.type != "cpu":
+    parts = list_parts(tensor)
+    if dtype not in DTYPE_NAMES or parts[-1].layout != torch.strided or tensor.device.type != "cpu":
         raise InvalidData(
             f"{path}: tensor {name[:200]!r} is unsupported ({dtype}, {tensor.layout}, {tensor.device}). Remove it, or "
             f"convert it to a dense CPU tensor with one of these dtypes: {', '.join(DTYPE_NAMES)}."
         )
     if name == RESERVED_NAME or not _is_valid_utf8(name):
         raise InvalidData(f"{path}: {name[:200]!r} is not a valid tensor name in a safetensors file. Rename it.")
-    plain = tensor.detach().resolve_conj().resolve_neg()
-    wrapped = Tensor(
-        name=name, dtype=ALL_DTYPES[DTYPE_NAMES[dtype]], shape=tuple(plain.shape), read=partial(_read, plain)
-    )
-    if wrapped.size_bytes > max_bytes:
+    stored_bytes = max(part.numel() * part.element_size() for part in parts)
+    if stored_bytes > max_bytes:
         raise InvalidData(
-            f"{path} has {max_bytes} bytes, but its tensor {name[:200]!r} expands to {wrapped.size_bytes} bytes. Save "
+            f"{path} has {max_bytes} bytes, but its tensor {name[:200]!r} expands to {stored_bytes} bytes. Save "
             "the tensor without calling expand() on it."
         )
-    return wrapped
+    if tensor.layout == torch.strided:
+        read: Reader = partial(_read, tensor.detach().resolve_conj().resolve_neg())
+    else:
+        try:
+            read = make_sparse_reader(tensor.detach())
+        except RuntimeError as error:
+            problem = f"{path}: the sparse tensor {name[:200]!r} cannot be read ({_summarize_error(error)})."
+            raise InvalidData(problem, hint="Save its dense form.") from error
+    return Tensor(name=name, dtype=ALL_DTYPES[DTYPE_NAMES[dtype]], shape=tuple(tensor.shape), read=read)
 
 
 def _is_valid_utf8(name: str) -> bool:

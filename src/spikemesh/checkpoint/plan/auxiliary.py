@@ -1,6 +1,7 @@
 """Choose the one folder that a merge copies its auxiliary files (config, tokenizer and so on) from.
 
-Files of different folders are never mixed, so the output's config and tokenizer always belong together.
+Files of different folders are never mixed, so the output's config and tokenizer always belong together. Only
+the stop tokens of the other folders are added.
 
 The candidates are the folders of the inputs and of the base model, unless the user names a folder with `--aux-from`.
 Several inputs can hold the same source.
@@ -10,6 +11,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,7 +19,9 @@ from spikemesh.checkpoint.hf.auxiliary_files import AuxFolder, scan_folder
 from spikemesh.checkpoint.hf.model_config import NAME as CONFIG_NAME
 from spikemesh.checkpoint.hf.model_config import read_config
 from spikemesh.checkpoint.hf.tensor_names import TensorTable
-from spikemesh.checkpoint.hf.vocabulary import read_vocabulary
+from spikemesh.checkpoint.hf.vocabulary import read_differing_vocabularies, read_vocabulary
+from spikemesh.checkpoint.hf.chat import read_chat_template
+from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.checkpoint.io.destination import is_single_file
 from spikemesh.checkpoint.plan.config_checks import iter_token_tensors, parse_labels, read_labels, require_same_labels
 from spikemesh.checkpoint.plan.prepare import PreparedMerge
@@ -32,8 +36,8 @@ def choose_aux_folder(prepared: PreparedMerge, out: Path, aux_from: str | Path |
     """Return the auxiliary files to copy to `out`, or None if there is no folder to copy them from.
 
     Raises:
-        CheckpointError: If no folder's config describes the output, or if the chosen folder has other labels or
-            another vocabulary than the output's tensors.
+        CheckpointError: If no folder's config describes the output, if the chosen folder has other labels or
+            another vocabulary than the output's tensors, or if the user must choose among chat templates.
     """
     if aux_from is None and not prepared.conversion.fits_folders:
         return None
@@ -45,6 +49,8 @@ def choose_aux_folder(prepared: PreparedMerge, out: Path, aux_from: str | Path |
     if chosen is not None and chosen.files:
         _require_matching_labels(prepared, chosen)
         _require_matching_tokenizer(prepared.plan, chosen)
+        if aux_from is None:  # Fine-tuning often replaces the template of the base.
+            _require_one_template(list_related_folders(prepared, chosen, with_base=False))
     return chosen
 
 
@@ -82,19 +88,10 @@ def _choose_folder(prepared: PreparedMerge, *, must_fit: bool) -> AuxFolder | No
     plan = prepared.plan
     supplied = [tensor for tensor in plan.tensors if not tensor.is_computed]
     num_supplied = Counter(index for tensor in supplied for index in tensor.operand_indices)
-    models = []
-    for index, source in enumerate(prepared.sources):
-        models += [(index, checkpoint) for checkpoint in source.holders]
-    if plan.base is not None:
-        models.append((BASE_INDEX, plan.base.checkpoint))
     merged_inputs = {checkpoint.path for source in prepared.sources for checkpoint in source.merges}
 
     ranked = []
-    for index, checkpoint in models:
-        # The folder around a checkpoint that was passed as a file may hold unrelated, private files.
-        if not checkpoint.files or not checkpoint.path.is_dir():
-            continue
-        folder = scan_folder(checkpoint.path, [file.path.name for file in checkpoint.files])
+    for index, checkpoint, folder in _iter_folders(prepared):
         is_base = index == BASE_INDEX
         fits = _has_all_tensors(plan.tables[index], plan)
         rank = (  # The folder with the smallest rank is chosen.
@@ -102,6 +99,7 @@ def _choose_folder(prepared: PreparedMerge, *, must_fit: bool) -> AuxFolder | No
             not fits,
             checkpoint.path in merged_inputs,  # Originals come first, so that merging in stages copies the same files.
             -num_supplied[index],  # If `--take` selects a classifier or embedding, its labels and tokens follow.
+            not read_chat_template(folder),  # Its tokenizer also has the marks that the template writes.
             is_base,  # Fine-tuning can change the labels and the chat template.
             not read_labels(checkpoint),  # Class names are better than placeholders such as LABEL_0.
             0 if is_base else -prepared.sources[index].weight,
@@ -121,6 +119,43 @@ def _choose_folder(prepared: PreparedMerge, *, must_fit: bool) -> AuxFolder | No
             "(--exclude PATTERN).",
         )
     return best
+
+
+def _iter_folders(prepared: PreparedMerge) -> Iterator[tuple[int, Checkpoint, AuxFolder]]:
+    """Yield the index, the checkpoint and the files of each input or base that was passed as a folder."""
+    models = [(index, holder) for index, source in enumerate(prepared.sources) for holder in source.holders]
+    if prepared.plan.base is not None:
+        models.append((BASE_INDEX, prepared.plan.base.checkpoint))
+    for index, checkpoint in models:
+        # The folder around a checkpoint that was passed as a file may hold unrelated, private files.
+        if checkpoint.files and checkpoint.path.is_dir():
+            yield index, checkpoint, scan_folder(checkpoint.path, [file.path.name for file in checkpoint.files])
+
+
+def list_related_folders(prepared: PreparedMerge, chosen: AuxFolder, *, with_base: bool) -> list[AuxFolder]:
+    """Return the folders of the models whose behavior the output inherits, and whose tokens are those of `chosen`."""
+    checkpoints = []
+    folders = []
+    for index, checkpoint, folder in _iter_folders(prepared):
+        is_added = with_base if index == BASE_INDEX else prepared.sources[index].weight > 0
+        if is_added:
+            checkpoints.append(checkpoint)
+            folders.append(folder)
+    vocabularies = read_differing_vocabularies(dict(enumerate(checkpoints)))
+    own = read_vocabulary(chosen.folder) if vocabularies else None
+    if own is None:
+        return folders
+    return [folder for number, folder in enumerate(folders) if vocabularies.get(number, own).digest == own.digest]
+
+
+def _require_one_template(folders: Sequence[AuxFolder]) -> None:
+    templates = {template: folder.folder for folder in folders if (template := read_chat_template(folder))}
+    if len(templates) > 1:
+        first, second, *_ = templates.values()
+        raise CheckpointError(
+            f"{first} and {second} have different chat templates, and the output can have only one.",
+            hint="Choose the model whose template, tokenizer and config it gets (--aux-from FOLDER).",
+        )
 
 
 def _has_all_tensors(table: TensorTable, plan: Plan) -> bool:

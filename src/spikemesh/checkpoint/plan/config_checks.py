@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import combinations, zip_longest
+from itertools import combinations, pairwise, zip_longest
 from pathlib import Path
 
 from spikemesh.checkpoint.hf.model_config import load_config
+from spikemesh.checkpoint.hf.settings import find_difference
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
 from spikemesh.checkpoint.hf.vocabulary import Vocabulary, hash_sentencepiece_model, read_differing_vocabularies
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
@@ -28,14 +29,6 @@ NOT_A_CLASSIFIER = "token_type_embeddings.weight"
 """The end of the name of a tensor that has two rows in most BERT models, whatever their labels are."""
 DEFAULT_LABEL = re.compile(r"LABEL_[0-9]+")
 """The label that transformers gives to a class that has no name."""
-SETTINGS = (
-    *("hidden_act", "hidden_activation", "activation", "activation_function", "feed_forward_proj"),
-    *("num_attention_heads", "num_heads", "n_head", "n_heads", "position_embedding_type"),
-    *("rope_theta", "rope_type", "rotary_emb_base", "rotary_pct", "partial_rotary_factor"),
-    *("shuffle_seed", "max_event", "norm"),  # in the exports of spikemesh's own model
-)
-"""Config keys that change what a model computes without changing the shape of any tensor."""
-ACTIVATION_ALIASES = {"gelu_new": "gelu", "gelu_fast": "gelu", "gelu_pytorch_tanh": "gelu", "swish": "silu"}
 
 
 def read_labels(checkpoint: Checkpoint) -> tuple[str, ...]:
@@ -158,35 +151,20 @@ def _make_vocabulary_error(tensor: TensorInfo, difference: str) -> CheckpointErr
 
 
 def check_settings(plan: Plan) -> None:
-    """Reject a merge of models whose configs disagree on one of the `SETTINGS`."""
+    """Reject a merge of models whose configs differ in any setting that is not known to be harmless."""
     merged = {index for tensor in plan.tensors if not tensor.copied for index in tensor.operand_indices}
     models = [model for index, model in _list_models(plan).items() if index in merged]
-    seen: dict[str, tuple[Checkpoint, object]] = {}
-    for model in models:
-        for key, value in _iter_settings(load_config(model)):
-            first, expected = seen.setdefault(key, (model, value))
-            if value != expected:
-                raise CheckpointError(
-                    f"{key[:200]} is {expected!r:.50} in the config of {first.path}, but {value!r:.50} in that of "
-                    f"{model.path}, so the same weights compute different things.",
-                    hint="Merge models with the same settings, or choose the config of the result to merge these "
-                    "anyway (--aux-from FOLDER).",
-                )
+    configs = [(model.path, config) for model in models if (config := load_config(model))]
+    for (path, config), (other_path, other_config) in pairwise(configs):
+        if difference := find_difference(config, other_config):
+            key, value, other_value = difference
+            raise CheckpointError(
+                f"{key[:200]} is {value!r:.50} in the config of {path}, but {other_value!r:.50} in that of "
+                f"{other_path}, so the same weights may compute different things.",
+                hint="Merge models with the same settings, or choose the config of the result to merge these "
+                "anyway (--aux-from FOLDER).",
+            )
 
 
 def _list_models(plan: Plan) -> dict[int, Checkpoint]:
     return {index: table.checkpoint for index, table in plan.tables.items()}
-
-
-def _iter_settings(config: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:
-    """Yield the `SETTINGS` of a config and of its submodels' configs, such as `text_config`."""
-    # transformers 5 moved `rope_theta` and the contents of `rope_scaling` into `rope_parameters`.
-    sections = [config, config.get("rope_scaling"), config.get("rope_parameters")]
-    values = {key: value for section in sections if isinstance(section, dict) for key, value in section.items()}
-    if "rope_theta" in values:
-        values.setdefault("rope_type", values.get("type", "default"))
-    for key, value in values.items():
-        if key in SETTINGS and value is not None:
-            yield prefix + key, ACTIVATION_ALIASES.get(str(value), value)
-        elif key.endswith("_config") and isinstance(value, dict) and not prefix:
-            yield from _iter_settings(value, f"{key}.")

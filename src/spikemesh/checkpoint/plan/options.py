@@ -71,6 +71,11 @@ class MergeOptions(TypedDict, total=False):
 
     For example, if only one model has `classifier.weight` and only the other has `qa_head.weight`, the output has both.
     """
+    density: float | None
+    """Prune each merged weight tensor of two or more dimensions to this fraction of its largest magnitudes.
+
+    Biases and the tensors of `take` stay as they are. Pruning holds one whole tensor in memory at a time.
+    """
 
 
 def check_options(options: MergeOptions) -> None:
@@ -82,6 +87,9 @@ def check_options(options: MergeOptions) -> None:
     for prefix in options.get("strip_prefix", ()):
         if not prefix or prefix[-1].isalnum():  # Stripping "module" would turn `module.w` into `.w`.
             raise ValueError(f"expected a prefix that ends in its separator, such as 'module.', got {prefix!r}")
+    density = options.get("density")
+    if density is not None and not 0 < density <= 1:
+        raise ValueError(f"expected a density above 0 and at most 1, such as 0.2 for 20%, got {density}")
     method = options.get("method")
     if method is not None and method.startswith(("dare", "della")):
         raise ValueError(
@@ -108,6 +116,7 @@ def resolve_settings(options: MergeOptions, input_recipes: Sequence[MergeRecipe]
     method = options.get("method") or inherited.method
     dtype = options.get("dtype") or inherited.dtype
     integers = options.get("integers") or inherited.integers
+    density = options.get("density") or inherited.max_density
 
     # Prefixes and flags: whatever the user or any merged input has asked for.
     prefixes = {*options.get("strip_prefix", ()), *(prefix for item in input_recipes for prefix in item.strip_prefix)}
@@ -135,4 +144,5 @@ def resolve_settings(options: MergeOptions, input_recipes: Sequence[MergeRecipe]
         integers=integers,
         allow_non_finite=allow_non_finite,
         keep_unmatched=keep_unmatched,
+        max_density=density and float(density),
     )

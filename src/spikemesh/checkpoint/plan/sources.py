@@ -93,8 +93,10 @@ def expand_merged_inputs(
     """
     # Step 1: join the recipes of all inputs. A plain input counts as a recipe with a single source.
     joined = settings
-    # Only recipes with equal options can be joined. These three may differ if the user sets them for the new merge.
+    # Only recipes with equal options can be joined. These four may differ if the user sets them for the new merge.
     overrides = {name: getattr(settings, name) for name in ("exclude", "take", "integers") if options.get(name)}
+    if options.get("density"):
+        overrides["max_density"] = settings.max_density
     files: dict[str, list[Checkpoint]] = {}
     positions: dict[str, set[int]] = {}
     total_weights: dict[str, Fraction] = {}

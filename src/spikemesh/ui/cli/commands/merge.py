@@ -104,6 +104,14 @@ def merge(
             "the coefficients matter.",
         ),
     ] = None,
+    density: Annotated[
+        float | None,
+        _option(
+            METHOD,
+            "Prune each merged weight matrix to this fraction of its largest values, such as 0.2. Inputs that were "
+            "pruned with different masks otherwise give a denser result.",
+        ),
+    ] = None,
     mask_from: Annotated[
         Path | None,
         _option(
@@ -206,6 +214,7 @@ def merge(
         "aux_from": aux_from,
         "method": method,
         "dtype": dtype,
+        "density": density,
         "no_expand": no_expand,
         "weight_per_source": weight_per_source,
         "strip_prefix": strip_prefix or (),

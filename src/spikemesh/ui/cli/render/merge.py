@@ -81,6 +81,8 @@ def _iter_notes(report: MergeReport) -> Iterator[str]:
         yield f"Merged directly, because the base lacks these tensors: {format_names(report.missing_from_base)}."
     if report.pruned:
         yield f"Pruned entries were treated as zero in {format_names(report.pruned)}."
+    if recipe.max_density is not None:
+        yield f"Pruned each merged weight matrix to its largest {100 * recipe.max_density:g}% of values."
     if report.statistics:
         yield f"Running statistics are averaged under every method: {format_names(report.statistics)}."
     paths = {BASE: "the base", **{content_hash: str(path) for content_hash, path in report.sources.items()}}
@@ -149,13 +151,18 @@ def _build_aux_json(aux: AuxFolder | None, changes: Sequence[ConfigChange] = ())
 
 def _print_aux_files(aux: AuxFolder | None, changes: Sequence[ConfigChange] = ()) -> None:
     """Print where the auxiliary files come from, what was updated in `config.json`, and what was skipped."""
+    from spikemesh.checkpoint.hf.chat import GENERATION_CONFIG, STOP_KEY
+
     if aux is None:
         return
     folder = escape_name(aux.folder)
     if aux.files:
         print(f"Config and tokenizer files come from {folder}: {format_names(sorted(aux.files))}.")
     for change in changes:
-        print(f"Changed {change.key} in config.json from {change.before} to {change.after} to match the tensors.")
+        if change.key == STOP_KEY:
+            print(f"The stop tokens in {GENERATION_CONFIG} are those of all inputs: {change.after}.")
+        else:
+            print(f"Changed {change.key} in config.json from {change.before} to {change.after} to match the tensors.")
     if aux.skipped:
         print(f"Not copied from {folder}: {format_names(aux.skipped)}.")
     if aux.submodels:
