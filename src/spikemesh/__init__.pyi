@@ -13,6 +13,8 @@ from .models.spiking.export.export import export_hf
 from .models.spiking.inference.watch import SpikeTrace
 from .models.spiking.merging import merge, verify
 from .models.spiking.model.module import SpikingLM
+from .models.task_scores import TaskScore
+from .models.tasks import TaskResults, evaluate_tasks
 from .notices import Code, Notice
 from .run.admin.applicants import Applicant, Applications
 from .run.admin.history import LogEntry, Member, Members
@@ -49,12 +51,15 @@ __all__ = [
     "SpikingLM",
     "Swarm",
     "SwarmCallback",
+    "TaskResults",
+    "TaskScore",
     "Tokenizer",
     "ValidationPoint",
     "attach",
     "create",
     "errors",
     "evaluate",
+    "evaluate_tasks",
     "export_hf",
     "generate",
     "inspect",

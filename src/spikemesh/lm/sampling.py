@@ -25,7 +25,7 @@ class ModuleSampler:
     def __init__(self, model: DeviceModel, seq_len: int) -> None:
         self._model = model
         self._tokenizer = model.family.tokenizer
-        self._seq_len = seq_len
+        self.seq_len = seq_len
         self.num_sampled_tokens = 0
 
     def sample(
@@ -38,6 +38,7 @@ class ModuleSampler:
         top_k: int = 0,
         top_p: float = 1.0,
         stop: Sequence[bytes] = (),
+        max_tokens: int | None = None,
     ) -> Iterator[int]:
         """Yield up to `num_bytes` bytes of UTF-8 that continue `prompt`. `spikemesh.generate` describes the options."""
         check_sampling_options(num_bytes=num_bytes, temperature=temperature, top_k=top_k, top_p=top_p, stop=stop)
@@ -52,9 +53,11 @@ class ModuleSampler:
             nucleus = cumulative[np.searchsorted(cumulative, top_p * cumulative[-1])]
             return int(order[np.searchsorted(cumulative, rng.random() * nucleus)])
 
-        return truncate_at_stop(stop, self._iter_bytes(prompt, num_bytes, choose))
+        # The default also ends a text whose tokens have no bytes.
+        max_tokens = num_bytes + 1 if max_tokens is None else max_tokens
+        return truncate_at_stop(stop, self._iter_bytes(prompt, num_bytes, max_tokens, choose))
 
-    def _iter_bytes(self, prompt: bytes, num_bytes: int, choose: Callable[[Logits], int]) -> Iterator[int]:
+    def _iter_bytes(self, prompt: bytes, num_bytes: int, max_tokens: int, choose: Callable[[Logits], int]) -> Iterator[int]:
         decode = self._tokenizer.decode
         tokens = self.encode_prompt(prompt)
         num_characters = len(decode(tokens).decode(errors="replace"))
@@ -67,7 +70,7 @@ class ModuleSampler:
 
         predictions = self.iter_logits(tokens)
         num_remaining = num_bytes
-        for _ in range(num_bytes + 1):  # This also ends a text whose tokens have no bytes.
+        for _ in range(max_tokens):
             token = allowed[choose(next(predictions)[allowed])]
             if token in self._tokenizer.stop_tokens:
                 return
@@ -100,13 +103,13 @@ class ModuleSampler:
             unread = tokens[num_read:] if family.is_recurrent else self._get_window(tokens)
             num_read = len(tokens)
             with explain_errors(family.name), self._model.evaluating() as forward:
-                for part in torch.split(torch.tensor([unread]), self._seq_len, dim=1):
+                for part in torch.split(torch.tensor([unread]), self.seq_len, dim=1):
                     logits, state, _ = forward(self._model.upload(part), state)
             yield logits[0, -1].float().cpu().numpy()
 
     def _get_window(self, tokens: list[int]) -> list[int]:
         """Return the latest tokens that the model can read at once."""
-        window = tokens[-self._seq_len :]
+        window = tokens[-self.seq_len :]
         if self._tokenizer.has_bos:
             window[0] = self._tokenizer.end_of_text
         return window

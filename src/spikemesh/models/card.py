@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from spikemesh.run.merged_weights import MergedWeights
 
 CARD_NAME = "README.md"
+CARD_SUFFIX = ".card.md"
+"""A folder has its card under `CARD_NAME`, and a file has it beside itself with this suffix."""
+SIGNATURE = "Exported by spikemesh"
 
 UNSAFE_PUNCTUATION = "`|"
 """The characters that can end a code span or a table cell."""
@@ -67,13 +70,13 @@ def render_card(
     model: Description, run: MergedWeights | None, license_name: str = "", measurement: Measurement | None = None
 ) -> str:
     """Return the text of a card. `run` is None for a model that comes from a file."""
-    title = "spikemesh model" if run is None else _sanitize(run.genesis.name)
+    title = "spikemesh model" if run is None else sanitize(run.genesis.name)
     datasets = [] if run is None else list_dataset_names(run.records.roster)
     front_matter = _iter_front_matter(model.metadata, title, datasets, measurement, license_name)
     sections = [
         "\n".join(["---", *front_matter, "---"]),
         f"# `{title}`",
-        f"{model.summary} Exported by spikemesh {__version__}.",
+        f"{model.summary} {SIGNATURE} {__version__}.",
         *model.sections,
         "## Evaluation",
         _describe_measurement(measurement),
@@ -97,10 +100,10 @@ def render_card(
 
 def quote(name: str) -> str:
     """Return an untrusted name as a code span."""
-    return f"`{_sanitize(name)}`"
+    return f"`{sanitize(name)}`"
 
 
-def _sanitize(name: str) -> str:
+def sanitize(name: str) -> str:
     """Make an untrusted name safe inside a code span, by replacing unsafe characters with U+FFFD."""
     chars = (char if char.isprintable() and char not in UNSAFE_PUNCTUATION else "\ufffd" for char in name)
     return "".join(chars).strip() or "-"
@@ -116,7 +119,7 @@ def _iter_front_matter(
     if repos:
         fields["datasets"] = repos
     if measurement is not None:
-        name = _sanitize(measurement.dataset)
+        name = sanitize(measurement.dataset)
         result = {
             "task": {"type": "text-generation"},
             "dataset": {"name": name, "type": name},
@@ -124,9 +127,14 @@ def _iter_front_matter(
         }
         fields["model-index"] = [{"name": title, "results": [result]}]
     for key, value in fields.items():
-        text = json.dumps(value, ensure_ascii=False)  # JSON is valid YAML.
-        # A viewer that knows no front matter renders these lines, so a name must not start an HTML tag or a link.
-        yield f"{key}: {text}".replace("<", r"\u003c").replace("](", r"]\u0028")
+        yield format_field(key, value)
+
+
+def format_field(key: str, value: object) -> str:
+    """Return one line of the front matter."""
+    text = json.dumps(value, ensure_ascii=False)  # JSON is valid YAML.
+    # A viewer that knows no front matter renders these lines, so a name must not start an HTML tag or a link.
+    return f"{key}: {text}".replace("<", r"\u003c").replace("](", r"]\u0028")
 
 
 def _describe_measurement(measurement: Measurement | None) -> str:
@@ -135,7 +143,7 @@ def _describe_measurement(measurement: Measurement | None) -> str:
     dataset, result = measurement
     return (
         "| dataset | documents | bytes | loss (bits per byte) |\n|---|--:|--:|--:|\n"
-        f"| `{_sanitize(dataset)}` | {result.num_documents:,} | {result.num_bytes:,} | {result.bits_per_byte:.4f} |\n\n"
+        f"| `{sanitize(dataset)}` | {result.num_documents:,} | {result.num_bytes:,} | {result.bits_per_byte:.4f} |\n\n"
         "These weights were scored as by `spikemesh eval RUN --data DATA`. "
         "Overlap with the training data was not checked."
     )
@@ -155,7 +163,7 @@ def _describe_data(datasets: list[str]) -> str:
         if repo:
             lines.append(f"- [`{repo}`](https://huggingface.co/datasets/{repo})")
         elif name:
-            lines.append(f"- `{_sanitize(name)}`")
+            lines.append(f"- `{sanitize(name)}`")
         else:
             lines.append("- Unnamed data, because each worker brought its own text")
     lines += ["", "The data's license applies, so read it before you use or share the model."]

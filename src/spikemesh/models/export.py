@@ -14,6 +14,7 @@ from spikemesh.models.card import CARD_NAME, Description, Measurement, find_lice
 from spikemesh.models.evaluation import Evaluation, evaluate_model
 from spikemesh.models.exported import ExportNote
 from spikemesh.models.loading import NOTE_NAME, SavedModel
+from spikemesh.models.task_scores import add_to_card, read_scores
 from spikemesh.models.transformers.files import PROVENANCE, Provenance
 from spikemesh.utils.files.atomic import write_folder_atomic
 from spikemesh.utils.files.capacity import check_space
@@ -64,7 +65,7 @@ def export_folder(
     license_name = find_license(model.folder, license)
     measurement = measure_for_card(model, data, column, progress)
     progress.begin(f"writing {out.name}", 0)
-    card = render_card(_describe(model.family), model.merged, license_name, measurement)
+    card = add_saved_scores(render_card(_describe(model.family), model.merged, license_name, measurement), model)
     with write_folder_atomic(out.resolve()) as folder:
         with explain_errors(model.family.name), os_errors("writing", out):
             model.family.export(model.merged.theta, folder)
@@ -83,6 +84,11 @@ def measure_for_card(model: SavedModel, data: str | Path | None, column: str, pr
     # The card is for publishing, so it does not show local folders.
     name = format_location(data) if is_hub_dataset(data) else Path(str(data).partition("?")[0]).resolve().name
     return Measurement(name, evaluation)
+
+
+def add_saved_scores(card: str, model: SavedModel) -> str:
+    """Return a card with the scores that `eval --tasks` has saved for exactly these weights of a run."""
+    return card if model.folder is None else add_to_card(card, read_scores(model.folder, model.merged.digest))
 
 
 def _describe(family: Family) -> Description:

@@ -34,6 +34,7 @@ pause.json          Exists while the user has paused training.
 ticket              The secret string with which others join the run through this node. Exists while the node runs.
 commands/           Requests from commands such as `spikemesh admin ban` to the running node, and its replies.
 .stop/              Locked while `spikemesh stop` waits for the node to end.
+scores/             The results of `spikemesh eval --tasks`, by the model's digest.
 answering/          Locked while the model writes text for the dashboard or the public page.
 status.json         The node's statistics, updated twice a second.
 events.jsonl        The event log, rotated to events.older.jsonl at 8 MiB.

@@ -53,7 +53,7 @@ class TransformersSampler(ModuleSampler):
             rules = _make_rules(family.files, num_prompt_tokens=len(tokens))
         cache: dict[str, Any] = {}
         while True:
-            if len(tokens) > self._seq_len:  # The window moves, and with it all positions.
+            if len(tokens) > self.seq_len:  # The window moves, and with it all positions.
                 cache = {}
             unread = self._model.upload(torch.tensor([tokens[-1:] if cache else self._get_window(tokens)]))
             with explain_errors(family.name), self._model.evaluating():

@@ -19,7 +19,7 @@ from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.tokenizer.library import END_OF_TEXT_NAME, describe_tokenizer
 from spikemesh.models.card import CARD_NAME, find_license, render_card
 from spikemesh.models.evaluation import Evaluation
-from spikemesh.models.export import export_folder, list_destination, measure_for_card
+from spikemesh.models.export import add_saved_scores, export_folder, list_destination, measure_for_card
 from spikemesh.models.generation import DEFAULT_TEMPERATURE
 from spikemesh.models.loading import SavedModel
 from spikemesh.models.spiking.export.card import describe_spiking_model
@@ -112,7 +112,7 @@ def export_hf(
     progress.begin(f"writing {out.name}", 0)
     tensors = _convert_tensors(weights)
     files: dict[str, Data] = {
-        CARD_NAME: render_card(description, run, license_name, measurement).encode(),
+        CARD_NAME: add_saved_scores(render_card(description, run, license_name, measurement), model).encode(),
         "config.json": _encode_json(_build_config(weights.config)),
         "generation_config.json": _encode_json(_build_generation_config(weights.config)),
         "model.safetensors": iter_tensor_file_parts(tensors, {"format": "pt"}),

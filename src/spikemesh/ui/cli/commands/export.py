@@ -7,6 +7,7 @@ state dict or a LoRA adapter. A run's genesis says which kind of model it has. E
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -22,13 +23,13 @@ from spikemesh.utils.units import format_bytes, format_count, format_model_size
 
 if TYPE_CHECKING:
     from spikemesh.models.card import Description
+    from spikemesh.models.task_scores import TaskScore
     from spikemesh.run.folder import RunFolder
     from spikemesh.run.merged_weights import MergedWeights
 
 # Other commands suggest an export without `--out`, because they cannot tell whether it will be a file or a folder.
 DEFAULT_FILE = Path("model.safetensors")
 DEFAULT_FOLDER = Path("my-model")
-CARD_SUFFIX = ".card.md"
 
 
 def export(
@@ -115,8 +116,10 @@ def export(
     out = out or DEFAULT_FILE
     _check_suffix(out)
     require_new_file(out, force=force)
+    from spikemesh.models.card import CARD_SUFFIX
     from spikemesh.models.spiking.export.card import describe_spiking_model
     from spikemesh.models.spiking.model import write_model_file
+    from spikemesh.models.task_scores import read_scores
 
     with show_progress() as progress:
         progress.begin(f"reading {source.name}", 0)
@@ -133,7 +136,8 @@ def export(
     print(f"{size}, {format_bytes(out.stat().st_size)}")
     if folder is not None:
         description = describe_spiking_model(weights.config, for_transformers=False)
-        _write_card(out.with_suffix(CARD_SUFFIX), description, folder, model.merged, license)
+        scores = read_scores(folder, model.merged.digest) if quantize == "none" else []
+        _write_card(out.with_suffix(CARD_SUFFIX), description, folder, model.merged, license, scores)
         _print_updates(source, model.merged.num_updates)
 
 
@@ -160,10 +164,11 @@ def _export_hf(source: Path, out: Path, data: str | None, column: str, license: 
         print(f"the model card reports {result.bits_per_byte:.4f} bits per byte on {result.num_bytes:,} bytes")
 
 
-def _write_card(path: Path, model: Description, folder: RunFolder, run: MergedWeights, license: str | None) -> None:
+def _write_card(path: Path, model: Description, folder: RunFolder, run: MergedWeights, license: str | None, scores: Sequence[TaskScore] = ()) -> None:
     from spikemesh.models.card import find_license, render_card
+    from spikemesh.models.task_scores import add_to_card
 
-    write_file_atomic(path, render_card(model, run, find_license(folder, license)).encode())
+    write_file_atomic(path, add_to_card(render_card(model, run, find_license(folder, license)), scores).encode())
     print(f"{path}: the model card")
 
 
@@ -181,7 +186,7 @@ def _check_suffix(out: Path) -> None:
 
 def _export_attached(folder: RunFolder, source: Path, out: Path | None, license: str | None, *, force: bool) -> None:
     from spikemesh.diloco.attached_model import ADAPTER_WEIGHTS, export_adapter, export_state_dict
-    from spikemesh.models.card import CARD_NAME, Description
+    from spikemesh.models.card import CARD_NAME, CARD_SUFFIX, Description
     from spikemesh.run.merged_weights import read_merged_weights
 
     # An attached run has a model configuration only if it trains a LoRA adapter.
