@@ -26,6 +26,7 @@ PACKAGE = Path(__file__).parent.parent / "src" / "spikemesh"
 
 
 ORDER = (
+    "installation",
     "errors",
     "notices",
     "utils",
@@ -60,7 +61,16 @@ def _layer(reason: str, layers: str = "", packages: str = "", lazy_packages: str
 
 
 UTILITIES = frozenset(
-    {"errors", "notices", "utils.addresses", "utils.progress", "utils.system", "utils.titles", "utils.units"}
+    {
+        "installation",
+        "errors",
+        "notices",
+        "utils.addresses",
+        "utils.progress",
+        "utils.system",
+        "utils.titles",
+        "utils.units",
+    }
 )
 """Small modules that are quick to import. Every layer may import them, but `crdt` only `errors` and `utils.titles`."""
 

@@ -20,7 +20,10 @@ FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
 NAME = r"((?:admin )?[a-z][a-z-]*)\b"
 COMMAND = re.compile(rf"`(spikemesh )?{NAME}([^`]*)`|(?:: |^ {{6,}}|(?<=X\n))(spikemesh ){NAME}(.*)", re.MULTILINE)
 """A command in backticks, after a colon, or on a line of its own. In backticks, the program's name is optional."""
-OTHER_PROGRAMS = re.compile(r"(systemctl|journalctl|torchrun|pip install|zstd) .*|var\(--|--[\w-]+: |--series-")
+OTHER_PROGRAMS = re.compile(
+    r"(systemctl|journalctl|torchrun|pip install|uv tool install|zstd) .*"
+    r"|--(index-url|upgrade|reinstall-package)\b|var\(--|--[\w-]+: |--series-"
+)
 """Text with flags that are not ours, including CSS variables."""
 
 

@@ -182,22 +182,26 @@ def test_base_install_merges_like_a_full_install(bare: Path, inputs: list[Path],
 
 @pytest.mark.long
 def test_missing_extra_is_reported_with_the_install_command(bare: Path, tmp_path: Path) -> None:
-    hint = "In the spikemesh source folder, run: pip install"
+    def advise(*extras: str) -> str:
+        code = f"from spikemesh.errors import advise_extras; print(advise_extras(*{extras}), end='')"
+        return run(bare / "python", "-c", code).stdout
+
+    assert advise("train").startswith(f'Run: {bare / "python"} -m pip install "torch>=')
     packages = "iroh, fsspec, cryptography, wakepy, pynvml and torch"
-    both = f'this needs {packages}, which are not installed. {hint} ".[node,train]"\n'
+    both = f"this needs {packages}, which are not installed. {advise('node', 'train')}\n"
     result = run(bare / "spikemesh", "join", "TICKET")
     assert result.returncode == 1 and result.stderr == f"spikemesh: {both}"
     result = run(bare / "python", "-c", "import spikemesh; spikemesh.join('TICKET')")
     assert result.returncode and result.stderr.endswith(f"spikemesh.errors.MissingPackage: {both}")
     folder = create_fake_run(tmp_path / "run")
     result = run(bare / "spikemesh", "ticket", folder.path)  # Fails on an import, without checking first.
-    expected = f'this needs cryptography, which is not installed. {hint} ".[node]"\n'
+    expected = f"this needs cryptography, which is not installed. {advise('node')}\n"
     assert result.returncode == 1 and result.stderr.endswith(f"spikemesh: {expected}")
     with zipfile.ZipFile(tmp_path / "old.pt", "w") as file:
         file.writestr("old/data.pkl", b"")
     result = run(bare / "spikemesh", "inspect", tmp_path / "old.pt")
-    assert result.returncode == 1 and f'needs torch, which is not installed. {hint} ".[train]"' in result.stderr
+    assert result.returncode == 1 and f"needs torch, which is not installed. {advise('train')}" in result.stderr
     result = run(bare / "spikemesh", "doctor", "--set=bind=127.0.0.1:0", "--json")
     version, *others = json.loads(result.stdout)["findings"]
-    assert result.returncode == 1 and version["message"].endswith('".[node,train]"')
+    assert result.returncode == 1 and version["message"].endswith(advise("node", "train"))
     assert {finding["name"] for finding in others} >= {"disk", "socket", "clock"}

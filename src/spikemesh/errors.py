@@ -40,6 +40,8 @@ from collections.abc import Mapping
 from os import PathLike
 from pathlib import Path
 
+from spikemesh.installation import describe_upgrade, format_extras_command, iter_optional_requirements
+
 
 class SpikemeshError(Exception):
     """Base class of all spikemesh errors. The message states what is wrong and what to do next.
@@ -208,9 +210,7 @@ def read_install_command(*extras: str) -> str | None:
 
 def advise_extras(*extras: str) -> str:
     """Return a sentence that ends with the command that installs these extras."""
-    if command := read_install_command(*extras):
-        return f"Run: {command}"
-    return f'In the spikemesh source folder, run: pip install ".[{",".join(extras)}]"'
+    return f"Run: {read_install_command(*extras) or format_extras_command(*extras)}"
 
 
 def advise_upgrade(*, may_be_earlier: bool = False) -> str:
@@ -219,12 +219,8 @@ def advise_upgrade(*, may_be_earlier: bool = False) -> str:
     Args:
         may_be_earlier: Whether an earlier version could cause the same. An unknown key may be new, or removed.
     """
-    if command := read_install_command():
-        how = f"run `{command}`"
-    elif (Path(__file__).parents[2] / ".git").exists():  # An editable installation runs in its clone.
-        how = "run `git pull && make install` in its source folder"
-    else:
-        how = "get the run's wheel from its organizer, and run `pip install --force-reinstall WHEEL`"
+    command = read_install_command()
+    how = f"run `{command}`" if command else describe_upgrade()
     if may_be_earlier:
         return f"Use the run's version of spikemesh, which may be older. If yours is too old, {how}."
     return f"This spikemesh is probably too old. To upgrade it, {how}."
@@ -282,15 +278,9 @@ def missing_packages(*extras: str) -> Mapping[str, str]:
 
 def _extra_by_package() -> Mapping[str, str]:
     """Map each optional package to its extra. The result is empty if spikemesh itself is not installed as a package."""
-    from importlib import metadata  # Slow to import, and rarely needed.
-
-    try:
-        lines = metadata.requires("spikemesh") or []
-    except metadata.PackageNotFoundError:
-        return {}
-    found = (re.match(r"""([\w.-]+).*\bextra == ["']([\w-]+)""", line) for line in lines)
-    matches = (match.groups() for match in found if match)
-    modules = ((package.replace("nvidia-ml-py", "pynvml"), extra) for package, extra in matches)
-    return {
-        module: extra for module, extra in modules if module != "spikemesh" and extra not in ("test", "dev", "docs")
-    }
+    modules = {}
+    for extra, requirement in iter_optional_requirements():
+        package = re.split(r"[^\w.-]", requirement)[0]
+        if package != "spikemesh" and extra not in ("test", "dev", "docs"):
+            modules[package.replace("nvidia-ml-py", "pynvml")] = extra
+    return modules

@@ -72,7 +72,7 @@ def test_stored_weights_are_those_of_initialize(tmp_path: Path) -> None:
 def test_init_without_torch_writes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)
     code, _, err = run("init", tmp_path / "new", "--preset", "tiny")
-    assert code == 1 and "needs torch" in err and ".[train]" in err
+    assert code == 1 and "needs torch" in err and 'install "torch>=' in err
     with pytest.raises(MissingPackage, match="needs torch"):
         spikemesh.create(tmp_path / "new", preset="tiny")
     assert not (tmp_path / "new").exists()

@@ -37,9 +37,9 @@ from spikemesh.checkpoint.plan.prepare import PreparedMerge
 from spikemesh.checkpoint.plan.sources import BASE_INDEX, MASK_INDEX
 from spikemesh.checkpoint.plan.tensors import IntegerRule, MergedTensor
 from spikemesh.checkpoint.pruning import find_smallest, iter_pruned_groups
-from spikemesh.utils.files.capacity import require_memory
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.kernels import Method, combine, scan
+from spikemesh.utils.files.capacity import require_memory
 from spikemesh.utils.progress import Progress
 from spikemesh.utils.units import quote_path
 

@@ -57,7 +57,9 @@ class ModuleSampler:
         max_tokens = num_bytes + 1 if max_tokens is None else max_tokens
         return truncate_at_stop(stop, self._iter_bytes(prompt, num_bytes, max_tokens, choose))
 
-    def _iter_bytes(self, prompt: bytes, num_bytes: int, max_tokens: int, choose: Callable[[Logits], int]) -> Iterator[int]:
+    def _iter_bytes(
+        self, prompt: bytes, num_bytes: int, max_tokens: int, choose: Callable[[Logits], int]
+    ) -> Iterator[int]:
         decode = self._tokenizer.decode
         tokens = self.encode_prompt(prompt)
         num_characters = len(decode(tokens).decode(errors="replace"))

@@ -160,7 +160,7 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
         return texts
 
     def _score(self, pairs: Sequence[tuple[list[int], list[int]]]) -> list[tuple[float, bool]]:
-        """Return the log probability of each pair's targets after its context, and whether greedy decoding gives them."""
+        """Return the log probability of each pair's targets after its context, and whether they are the likeliest."""
         windows = []
         for request, (context, targets) in enumerate(pairs):
             for start in range(0, len(targets), self._max_tokens):

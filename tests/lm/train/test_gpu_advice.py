@@ -107,7 +107,7 @@ def test_volunteer_is_told_to_run_the_installer_again(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize(
     ("capability", "has_triton", "programs", "fix"),
     [
-        (8.6, False, {"gcc"}, 'pip install ".[triton]"'),
+        (8.6, False, {"gcc"}, '"triton>='),
         (8.6, True, {"dnf"}, "sudo dnf install gcc"),
         (8.6, True, set(), "doctor --bench"),
         (6.1, True, {"apt"}, "sudo apt install gcc"),

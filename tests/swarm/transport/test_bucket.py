@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from spikemesh.errors import InvalidData, TransportError
+from spikemesh.errors import InvalidData, TransportError, advise_extras
 from spikemesh.run.config.parsing import normalize_bucket_url
 from spikemesh.swarm.transport.bucket import UPLOAD_PART_BYTES, Bucket, _FsspecStore
 from spikemesh.swarm.transport.folder import TEMP_SUFFIX
@@ -225,8 +225,5 @@ def test_missing_package_error_gives_install_command() -> None:
     """This runs in a subprocess because fsspec caches the file systems that it has imported."""
     code = "import sys; sys.modules['s3fs'] = None; from spikemesh.swarm.transport.bucket import Bucket; Bucket('s3://a/b')"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S)
-    expected = (
-        "TransportError: bucket s3://a/b: this needs s3fs, which is not installed. In the spikemesh source folder, "
-        'run: pip install ".[s3]"\n'
-    )
+    expected = f"TransportError: bucket s3://a/b: this needs s3fs, which is not installed. {advise_extras('s3')}\n"
     assert result.stderr.endswith(expected)

@@ -18,6 +18,7 @@ from unittest.mock import AsyncMock
 import pytest
 from iroh.iroh_ffi import EndpointBuilder, RelayMode
 
+from spikemesh.errors import advise_extras
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import decode_ticket, encode_ticket
 from spikemesh.swarm.codec.checksum import append_checksum
@@ -90,9 +91,7 @@ def test_missing_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "torch" else find_spec(name))
     finding = machine.check_version()
     assert finding.state == "error" and finding.code and "--no-train" in finding.hint
-    assert finding.message.endswith(
-        'needs torch, which is not installed. In the spikemesh source folder, run: pip install ".[train]"'
-    )
+    assert finding.message.endswith(f"needs torch, which is not installed. {advise_extras('train')}")
 
 
 def test_too_little_memory() -> None:

@@ -16,13 +16,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from spikemesh.checkpoint.hf.auxiliary_files import AuxFolder, scan_folder
+from spikemesh.checkpoint.hf.chat import read_chat_template
 from spikemesh.checkpoint.hf.model_config import NAME as CONFIG_NAME
 from spikemesh.checkpoint.hf.model_config import read_config
 from spikemesh.checkpoint.hf.tensor_names import TensorTable
 from spikemesh.checkpoint.hf.vocabulary import read_differing_vocabularies, read_vocabulary
-from spikemesh.checkpoint.hf.chat import read_chat_template
-from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.checkpoint.io.destination import is_single_file
+from spikemesh.checkpoint.io.source import Checkpoint
 from spikemesh.checkpoint.plan.config_checks import iter_token_tensors, parse_labels, read_labels, require_same_labels
 from spikemesh.checkpoint.plan.prepare import PreparedMerge
 from spikemesh.checkpoint.plan.sources import BASE_INDEX

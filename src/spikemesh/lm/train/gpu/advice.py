@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 
 from spikemesh.errors import read_install_command
+from spikemesh.installation import format_pip_command
 from spikemesh.notices import Code, Notice
 from spikemesh.utils.system import cards
 from spikemesh.utils.system.install import Gpu, choose_gpu, describe_card, find_card, locate_torch
@@ -55,7 +56,7 @@ def _diagnose(gpu: Gpu) -> tuple[str, str]:
     installed_build = torch.__version__.partition("+")[2]
     if installed_build != gpu.build:
         requirement, index = locate_torch(gpu.build, gpu.chip)
-        command = install_command or f'pip install "{requirement}" --index-url {index}'
+        command = install_command or format_pip_command(f'"{requirement}" --index-url {index}')
         return f"torch {torch.__version__} is not built for it", f"Stop any running node, and run: {command}"
 
     if gpu.vendor in DEVICE_FILES:

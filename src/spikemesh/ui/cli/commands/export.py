@@ -164,7 +164,14 @@ def _export_hf(source: Path, out: Path, data: str | None, column: str, license: 
         print(f"the model card reports {result.bits_per_byte:.4f} bits per byte on {result.num_bytes:,} bytes")
 
 
-def _write_card(path: Path, model: Description, folder: RunFolder, run: MergedWeights, license: str | None, scores: Sequence[TaskScore] = ()) -> None:
+def _write_card(
+    path: Path,
+    model: Description,
+    folder: RunFolder,
+    run: MergedWeights,
+    license: str | None,
+    scores: Sequence[TaskScore] = (),
+) -> None:
     from spikemesh.models.card import find_license, render_card
     from spikemesh.models.task_scores import add_to_card
 
