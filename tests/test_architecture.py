@@ -242,10 +242,9 @@ LAYERS: Mapping[str, Layer] = {
     ),
     "models": _layer(
         "the modules of models connect the families to runs and checkpoints, and display nothing",
-        f"{BELOW_LM} {LM} lm.train {SPIKING} models.transformers models.harness",
-        "numpy msgspec blake3 torch",
+        f"{BELOW_LM} {LM} lm.train {SPIKING} models.transformers",
+        "numpy msgspec blake3 torch lm_eval",
     ),
-    "models.harness": _layer("only the adapter needs lm-eval", f"{LM} lm.train models", "torch lm_eval"),
     "models.spiking.export": _layer(
         "an export only reads a model and writes files",
         f"utils.files swarm.codec run {LM} {MODELS}",

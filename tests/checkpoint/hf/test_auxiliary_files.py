@@ -42,7 +42,9 @@ def write_model(path: Path, texts: Mapping[str, str], *, value: float = 1, weigh
 
 
 def make_aux_files(owner: str, *names: str) -> dict[str, str]:
-    return {name: json.dumps({"of": owner, "file": name}) for name in names or FILES}
+    """Return files that name their owner, in ways that a merge accepts. Chat templates would have to be equal."""
+    marked = {name: json.dumps({"_of": owner, "_file": name}) for name in names or FILES}
+    return {name: "template" if name == "chat_template.jinja" else text for name, text in marked.items()}
 
 
 def read_folder(folder: Path) -> dict[str, bytes]:
@@ -82,7 +84,7 @@ def test_aux_from_overrides_inputs_which_override_the_base(folder: Path) -> None
 
 def test_files_of_different_folders_are_not_mixed(folder: Path) -> None:
     a = write_model(folder / "a", make_aux_files("a", "config.json"))
-    b = write_model(folder / "b", make_aux_files("b"), value=3)
+    b = write_model(folder / "b", make_aux_files("b", "config.json", "tokenizer.json"), value=3)
     assert set(read_folder(merge([a, b], weights=[2, 1], out=folder / "M").out)) == {"model.safetensors", "config.json"}
     assert merge([a, b], out=folder / "N").aux_files.folder == b  # With equal weights, the tokenizer is not lost.
 
