@@ -113,7 +113,6 @@ class Code(StrEnum):
     LAST_UPLOAD_FAILED = auto()
 
     # Events of the node's folder
-    UNRELIABLE_LOCKS = auto()
     FILE_DAMAGED = auto()
     STATE_SET_ASIDE = auto()
     CAUGHT_UP_AFTER_DAMAGE = auto()
@@ -183,13 +182,9 @@ class Code(StrEnum):
     NO_STEP_TAKEN = auto()
     STEP_CAPTURED = auto()
     UPDATE_CLIPPED = auto()
-    LOADED_WEIGHTS_DISCARDED = auto()
-    PARAMETER_NOT_SHARED = auto()
-    TENSORS_MAY_DIFFER = auto()
     BUFFERS_REPLACED = auto()
     BUFFERS_NOT_FINITE = auto()
     BUFFER_CHANGES_DISCARDED = auto()
-    SAMPLER_NOT_RESEEDED = auto()
 
     # Conditions: problems of the node
     DISK_NEARLY_FULL = auto()
@@ -242,6 +237,7 @@ class Code(StrEnum):
     PAUSED_BUDGET_FULL = auto()
     PAUSED_FOR_CONSENT = auto()
     PAUSED_FOR_DATA = auto()
+    PAUSED_FOR_HARM = auto()
     PAUSED_FOR_AGGREGATOR = auto()
 
     # Conditions: what else the node is doing

@@ -14,7 +14,7 @@ from spikemesh.errors import DataError
 from spikemesh.lm import worker_data
 from spikemesh.lm.data import BatchStream
 from spikemesh.lm.data.stream import TokenBatch
-from spikemesh.lm.dataset import read_validation_set
+from spikemesh.lm.dataset import read_run_dataset, read_validation_set
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import DATA_CACHE, RunFolder
 from spikemesh.run.handle import Run
@@ -117,6 +117,29 @@ def test_token_is_used_only_for_the_dataset_that_the_worker_names(server: Datase
         assert not any(request.authorization for request in server.requests)
         with spikemesh.join(founder.ticket, tmp_path / "worker", options={"hub-token-for": REPO}, **OPTIONS) as worker:
             worker.wait(hang.HANG_S)
+
+
+@pytest.mark.parametrize("barrier", ["login", "private address"])
+def test_ticket_reveals_no_text_that_needs_a_permission(server: DatasetServer, tmp_path: Path, barrier: str) -> None:
+    data = server.get_url("data/a.parquet")
+    permission: dict[str, object] = {"allow-private-addresses": True}
+    if barrier == "login":
+        server.fail = lambda path: 401 if "/resolve/" in path and not server.requests[-1].authorization else None
+        data = f"hf:{REPO}"
+        permission = {"hub-token-for": REPO}
+    first = create(tmp_path / "first", data)
+    continued = spikemesh.create(tmp_path / "continued", init_from=first.path)
+    for folder in (RunFolder(first.path), RunFolder(continued.path)):
+        assert find_numbers(b" ".join(read_validation_set(folder.read_genesis(), folder)))
+        assert not read_run_dataset(folder.read_genesis()).validation
+
+    with (
+        spikemesh.join(first, train=False, **OPTIONS) as founder,
+        spikemesh.join(founder.ticket, tmp_path / "worker", options=permission, **OPTIONS) as worker,
+    ):
+        worker.wait(hang.HANG_S)
+    assert worker.statistics().worker.held_out_loss, "a worker with the permission still checks its updates"
+    assert read_validation_set(RunFolder(worker.path).read_genesis(), RunFolder(worker.path)) is None
 
 
 def test_nodes_start_serve_and_stop_during_an_outage(server: DatasetServer, tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from spikemesh.errors import MissingPackage, ModelMismatch
 from spikemesh.lm.data import Corpus, Text, TokenizedText, take_spaced_pieces
-from spikemesh.lm.dataset_setup import NewDataset, make_run_dataset
+from spikemesh.lm.dataset_setup import NewDataset, keep_restricted_text_private, make_run_dataset
 from spikemesh.lm.family import Family, has_own_optimizers
 from spikemesh.lm.plan.size import estimate_footprint
 from spikemesh.lm.presets import Preset
@@ -117,6 +117,7 @@ def create_run(
     else:
         corpus = Corpus.load(data, min_bytes=count_sample_bytes(family), chat_template=family.chat_template)
     dataset = make_run_dataset(corpus, num_parameters=family.num_parameters, is_standard_library=data is None)
+    dataset = keep_restricted_text_private(dataset, NodeConfig().with_options(node_options))
     family = add_tokenizer(family, corpus.train_text, progress)
     text = TokenizedText(corpus.train_text, family.tokenizer)
     if has_own_optimizers(family) and train.step_size == 1:
@@ -228,7 +229,7 @@ def create_run_from_weights(
         progress.begin("writing initial weights", preset.family.num_parameters, "weights")
         return write_weights_blob(store, preset.family, tensors, progress)
 
-    dataset = dataset or NewDataset()
+    dataset = keep_restricted_text_private(dataset or NewDataset(), NodeConfig().with_options(node_options))
     description = _describe_run(preset, dataset)
     if public:
         description |= _describe_rounds(preset, node_options, num_guests)

@@ -3,8 +3,8 @@
 The admin can replace the files to train on (`Settings.dataset`), but never the validation set.
 
 A *public* dataset is on the Hugging Face Hub, at URLs, or is Python's standard library. The run lists its files and
-holds the validation text. If the founder's dataset is local, it is *private*: each worker brings its own, and the run
-holds only hashes of the validation text.
+holds the validation text, unless reading the dataset needs a permission. If the founder's dataset is local, it is
+*private*: each worker brings its own, and the run holds only hashes of the validation text.
 
 docs/design/datasets.md has the reasons. Importing this module does not import numpy.
 """
@@ -49,7 +49,7 @@ class RunDataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     Attributes:
         source: The files that a worker trains on unless it brings its own. None if the dataset is private.
         num_text_bytes: The estimated size of their text.
-        validation: The passages of the validation set. There are none here if the dataset is private.
+        validation: The passages of the validation set. There are none here unless anybody can read the dataset.
         validation_hash: The hash of `encode_validation_set` of the passages, or empty if the run has none.
         excluded: The parts of documents from which the passages were taken, and which every worker leaves out.
         library_hash: Unused. The signed genesis of a run from before version 4 can have it.

@@ -7,6 +7,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 import numpy as np
 from blake3 import blake3
 
@@ -15,10 +16,17 @@ from spikemesh.lm.data.documents import find_spaced_slices
 from spikemesh.lm.data.files import DatasetFiles, Permissions
 from spikemesh.lm.data.listing import Excluded, Folder, Listing
 from spikemesh.lm.data.reader import compute_key
-from spikemesh.lm.dataset import STANDARD_LIBRARY, RunDataset, encode_run_dataset, encode_validation_set
+from spikemesh.lm.dataset import (
+    STANDARD_LIBRARY,
+    RunDataset,
+    decode_run_dataset,
+    encode_run_dataset,
+    encode_validation_set,
+    list_guest_options,
+)
 from spikemesh.lm.tokenizer import BYTE_VOCAB_SIZE
 from spikemesh.notices import Code, Notice
-from spikemesh.run.config.node_config import encode_path
+from spikemesh.run.config.node_config import NodeConfig, encode_path
 from spikemesh.run.folder import VALIDATION
 from spikemesh.utils.files.json_output import sanitize_name
 from spikemesh.utils.http import BlockedBySettings, Forbidden, PrivateAddress
@@ -76,6 +84,21 @@ def make_run_dataset(corpus: Corpus, *, num_parameters: int = 1, is_standard_lib
     return NewDataset(encode_run_dataset(public))
 
 
+def keep_restricted_text_private(dataset: NewDataset, config: NodeConfig) -> NewDataset:
+    """Move the validation text from the genesis to the founder's folder, unless anybody can read the dataset.
+
+    Whoever has a ticket gets the genesis, also without a login to the Hub or access to the founder's network.
+
+    Args:
+        config: The options of the founder's node.
+    """
+    described = decode_run_dataset(dataset.description)
+    if not described.validation or not list_guest_options(described, config):
+        return dataset
+    description = encode_run_dataset(msgspec.structs.replace(described, validation=()))
+    return NewDataset(description, {**dataset.files, VALIDATION: encode_validation_set([*described.validation])})
+
+
 def choose_founder_options(location: str | Path, listing: Listing) -> dict[str, object]:
     """Return the options with which a new run's first node reads the dataset at `location`, which the run was made of.
 
@@ -114,7 +137,7 @@ def find_dataset_warnings(listing: Listing, options: Mapping[str, object]) -> It
         hint = "Tell them to allow it (--allow-private-addresses), or choose a public dataset."
         yield Notice.warning(Code.DATASET_NEEDS_PERMISSION, text, hint=hint)
     if "hub-token-for" in options:
-        text = "the dataset needs a login, so each worker needs access to it. The run's validation set quotes it"
+        text = "the dataset needs a login, so each worker needs access to it"
         hint = f"Tell the workers to allow the use of their tokens (--set hub-token-for={options['hub-token-for']})."
         yield Notice.warning(Code.DATASET_NEEDS_PERMISSION, text, hint=hint)
 

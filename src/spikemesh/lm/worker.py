@@ -24,6 +24,7 @@ import msgspec
 
 from spikemesh.diloco.hook import StepHook, run_now
 from spikemesh.diloco.job_thread import JobThread
+from spikemesh.diloco.rounds.harm import HarmCheck
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import GpuLost, InsufficientMemory, require_extras
 from spikemesh.lm.dataset import DATASET_ERRORS, has_legacy_reader
@@ -243,6 +244,9 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
 
         policy = make_policy(session.node)
 
+    has_similar_data = not config.data or session.node.admin is not None
+    harm = HarmCheck(session.node.ledger, has_similar_data=has_similar_data) if config.pause_on_harm else None
+
     def check_loss(monitor: LossMonitor) -> None:
         with trainer.sharing.visiting():
             monitor.check(trainer.learner.measure_loss)
@@ -266,6 +270,7 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
         policy=policy,
         loss_unit=session.model.loss_unit,
         check_metrics=trainer.step.model.family.hooks.check_metrics,
+        harm=harm,
         check_loss=lambda monitor: asyncio.wrap_future(thread.submit(check_loss, monitor)),
     )
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -32,7 +32,7 @@ from spikemesh.lm.data.local import list_standard_library
 from spikemesh.lm.data.pieces import PieceCache
 from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.stream import Position
-from spikemesh.lm.dataset import has_legacy_reader, read_run_dataset
+from spikemesh.lm.dataset import DATASET_ERRORS, has_legacy_reader, read_run_dataset, read_validation_set
 from spikemesh.lm.dataset_setup import describe_corpus
 from spikemesh.lm.tokenizer.protocol import ChatTemplate
 from spikemesh.notices import Code, Notice
@@ -82,7 +82,7 @@ class SavedDataset(msgspec.Struct, frozen=True, kw_only=True):
     """The content of `dataset.json`, which describes a node's own dataset.
 
     Attributes:
-        data: The value of `NodeConfig.data`.
+        data: The value of `NodeConfig.data`. If it is empty, `held_out` is from the run's dataset.
         prefixes: The fingerprint of a local dataset, by the name of the file.
         listing: The files of a remote dataset. With this and the next two, a node can start during an outage.
     """
@@ -217,8 +217,7 @@ def load_own_dataset(
     check_enough_text(corpus)
     listing = corpus.listing
     num_bytes = corpus.num_dataset_bytes
-    text = corpus.held_out_text
-    held_out = tuple(take_spaced_pieces(text, num_pieces=HELD_OUT_PASSAGES, piece_bytes=HELD_OUT_PASSAGE_BYTES))
+    held_out = _take_held_out(corpus)
     if isinstance(listing.origin, Folder):
         paths = {sanitize_name(file.name): Path(listing.origin.path, file.name) for file in listing.train}
         # A file may have been trained on before, and count as test or validation data now.
@@ -231,6 +230,11 @@ def load_own_dataset(
     else:
         saved = SavedDataset(data=config.data, listing=listing, num_bytes=num_bytes, held_out=held_out)
     return _make_own_dataset(listing, num_bytes, held_out, saved, corpus)
+
+
+def _take_held_out(corpus: Corpus) -> tuple[bytes, ...]:
+    text = corpus.held_out_text
+    return tuple(take_spaced_pieces(text, num_pieces=HELD_OUT_PASSAGES, piece_bytes=HELD_OUT_PASSAGE_BYTES))
 
 
 def check_enough_text(corpus: Corpus) -> None:
@@ -293,6 +297,9 @@ class OpenDataset:
             write_with_backup(folder.path / DATASET, msgspec.json.encode(dataset.saved))
         self.dataset = dataset
         self._position_path = folder.path / POSITION
+        self._chat_template = chat_template
+        self._genesis = genesis
+        self._folder = folder
         self._files = dataset.open_files(Retrier())
         cache = folder.path / DATA_CACHE
         run = read_run_dataset(genesis)
@@ -300,6 +307,29 @@ class OpenDataset:
             self._files, excluded=run.excluded, scratch_folder=cache, chat_template=chat_template, legacy=run.is_legacy
         )
         self.pieces = PieceCache(reader, cache)
+
+    def load_held_out(self) -> Sequence[bytes]:
+        """Return the passages on which the worker measures losses.
+
+        A run does not quote a dataset that needs a permission. A worker without the founder's validation set then
+        samples that dataset once, and waits out any outage.
+        """
+        dataset = self.dataset
+        if dataset.held_out or dataset.saved is not None or not read_run_dataset(self._genesis).validation_hash:
+            return dataset.held_out
+        if passages := read_validation_set(self._genesis, self._folder):
+            return passages
+        saved = _read_saved_dataset(self._folder)
+        if saved is not None and not saved.data:
+            return saved.held_out
+        try:
+            dataset.check_allowed()
+            corpus = Corpus.sample(dataset.open_files(self._files.retrier), chat_template=self._chat_template)
+        except DATASET_ERRORS:  # Training then pauses for the same cause, and names it.
+            return ()
+        saved = SavedDataset(data="", held_out=_take_held_out(corpus))
+        write_with_backup(self._folder.path / DATASET, msgspec.json.encode(saved))
+        return saved.held_out
 
     def read_position(self) -> Position | None:
         """Return the saved position, or None if it is missing or damaged."""

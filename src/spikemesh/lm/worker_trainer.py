@@ -128,7 +128,8 @@ def build_trainer(
     events = session.node.events
     if dataset.summary is not None:
         events.emit(dataset.summary)
-    held_out = ConcatenatedText(dataset.held_out) if dataset.held_out else None
+    passages = opened.load_held_out()
+    held_out = ConcatenatedText(passages) if passages else None
     bytes_per_token = 1.0
     if held_out is not None:
         tokenized = TokenizedText(held_out, family.tokenizer)

@@ -17,7 +17,7 @@ dataset.json        Identifies the node's own dataset, if it has one (see `spike
 position.json       How far the node has read its dataset.
 data-cache/         The text of the pieces of the dataset that the node is reading. It may be deleted between starts.
 screening-text      A piece of a remote dataset, on which an aggregator can screen after a restart during an outage.
-validation.msgpack  The text of the run's validation set, if the run's dataset is private and this node has created it.
+validation.msgpack  The text of the run's validation set, if its dataset is not public and this node has created it.
 peers.json          The last known addresses of other nodes, members first, and their proofs of membership.
 origin.json         The ticket with which the node has joined a public run, and the URL that has the current one.
 ticket-relays       The relays that the node's last ticket has named. They apply unless `config.toml` names any.

@@ -267,11 +267,11 @@ async def _run_with_ticket(
             usage = None if training is None else training.estimate_usage(genesis, roster.settings)
             if training is None or usage is not None:
                 can_generate = plan.model.for_run(genesis).sample is not None
-                events.emit(
-                    describe_usage(
-                        plan.folder.path, roster, plan.config, usage, history_bytes, can_generate=can_generate
-                    )
+                statement = describe_usage(
+                    plan.folder.path, roster, plan.config, usage, history_bytes, can_generate=can_generate
                 )
+                events.emit(statement)
+                meter.announce(statement.fields["monthly_limit_bytes"])
             accept_costs(plan.folder, roster, history_bytes)
 
     was_sealer = False
@@ -422,7 +422,7 @@ async def _run_tasks(
     change = None
     try:
         async with asyncio.TaskGroup() as group:
-            group.create_task(Consent(node, session.folder, estimate_own_costs).run())
+            group.create_task(Consent(node, session.folder, estimate_own_costs, session.meter).run())
             group.create_task(_enforce_time_limit(session))
             group.create_task(session.meter.run())
             group.create_task(session.relay.run())

@@ -64,7 +64,6 @@ from spikemesh.swarm.sync.bucket.client import BucketClient
 from spikemesh.swarm.transport import PeerAddress, RateLimiter, assume_stranger
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.atomic import discard
-from spikemesh.utils.files.lock import find_unsafe_filesystem
 from spikemesh.utils.units import format_duration, quote_path
 
 if TYPE_CHECKING:
@@ -318,8 +317,8 @@ def _announce(session: NodeSession) -> None:
         limits.append(f"trains {config.max_load} % of the time")
     if config.max_mbit:
         limits.append(f"sends at most {config.max_mbit:g} Mbit/s")
-    if session.meter.limit_gb:
-        limits.append(f"rests after {session.meter.limit_gb:g} GB of traffic in a month")
+    if monthly_gb := session.live_config.read().monthly_gb:
+        limits.append(f"rests after {monthly_gb:g} GB of traffic in a month")
     if config.duration:
         limits.append(f"stops after {config.duration}")
     if limits:
@@ -333,10 +332,6 @@ def _report_start(
     if last_stats is not None and (offline_s := time.time() - last_stats.time_s) > LONG_OFFLINE_S:
         text = f"this node was offline for {format_duration(offline_s)}"
         events.emit(Notice.info(Code.NODE_RETURNED, text, offline_s=offline_s))
-    if (filesystem := find_unsafe_filesystem(folder.path)) is not None:
-        text = f"this folder is on a file system ({filesystem}) whose locks other machines may not see"
-        hint = "Do not run a second node in this folder: the two nodes would damage each other's files."
-        events.emit(Notice.warning(Code.UNRELIABLE_LOCKS, text, hint=hint, filesystem=filesystem))
     if contact is not None and (unused := [url for url in contact.buckets if url not in config.bucket]):
         text = "this node does not use the buckets that the ticket names"
         events.emit(Notice.warning(Code.TICKET_BUCKETS_UNUSED, text, hint=advise_on_buckets(unused)))

@@ -65,7 +65,6 @@ def test_friend_who_takes_no_step_gets_the_same_model(tmp_path: Path, caplog: Lo
     with friend.attach(first.invite(), folder=tmp_path / "friend", buckets=buckets) as second:
         assert_same_state(friend.model, creator.model)
     assert list_logged_field(caplog, Code.BUFFERS_REPLACED, "names") == [["table"]]
-    assert not find_logged(caplog, Code.TENSORS_MAY_DIFFER)
     assert first.digest == second.digest == second.run.statistics().digest
     assert read_merged_weights(tmp_path / "friend").digest.hex() == first.digest
     assert list_published(tmp_path / "friend") == [{"1.running_mean", "1.running_var", "1.num_batches_tracked"}] * 3
@@ -117,6 +116,8 @@ def test_only_own_changes_are_published(tmp_path: Path) -> None:
     table = loop.model.table.clone()
     with loop.attach(tmp_path, sync_every=1):
         loop.model.load_state_dict(make_normed(seed=1).model.state_dict())
+        with pytest.raises(ModelMismatch):
+            loop.idle()
         loop.idle()
         loop.model.table += 1
         loop.idle()
@@ -196,7 +197,7 @@ def test_any_buffer_is_accepted(tmp_path: Path, caplog: Log, run: Run) -> None:
         actual = third.model.get_buffer(name)
         wanted = expected.get_buffer(name)
         assert (actual.dtype, actual.layout) == (wanted.dtype, wanted.layout) and has_same_bits(actual, wanted), name
-    assert not find_logged(caplog, Code.TENSORS_MAY_DIFFER, Code.BUFFERS_NOT_FINITE)
+    assert not find_logged(caplog, Code.BUFFERS_NOT_FINITE)
     code, out, _ = run("export", tmp_path / "run", "-o", tmp_path / "out.safetensors")
     assert code == 0 and "lacks b_huge," in out
     assert torch.equal(load_file(tmp_path / "out.safetensors")["b_complex64"], expected.b_complex64)
@@ -236,24 +237,26 @@ class Distilled(nn.Module):
 
 @pytest.mark.parametrize("is_shared", [True, False])
 def test_teacher_is_exported_as_it_was_trained(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: Log, run: Run, is_shared: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: Run, is_shared: bool
 ) -> None:
     if not is_shared:
         monkeypatch.setattr(description, "MAX_TOTAL_BUFFER_BYTES", 0)
     loop = Loop(Distilled(seed=0))
-    with loop.attach(tmp_path / "run"):
+    local = [] if is_shared else ["teacher.*"]
+    with loop.attach(tmp_path / "run", local=local):
         loop.train(7)
-        warned = list_logged_field(caplog, Code.TENSORS_MAY_DIFFER, "names")
-        assert any("teacher.0.bias" in names for names in warned) != is_shared
     unseeded = Loop(Distilled(seed=1))
-    unseeded.attach(tmp_path / "run").close()
+    if not is_shared:
+        with pytest.raises(ModelMismatch, match=r"teacher\.0\.bias"):
+            unseeded.attach(tmp_path / "run")
+    unseeded.attach(tmp_path / "run", local=local).close()
     assert torch.equal(unseeded.weights, loop.weights) == is_shared
     code, out, _ = run("export", tmp_path / "run", "-o", tmp_path / "out.safetensors")
     assert code == 0 and ("may differ in teacher.0.bias" in out) != is_shared
     assert_same_state(load_file(tmp_path / "out.safetensors"), loop.model)
 
 
-def test_each_local_tensor_that_differs_is_named(tmp_path: Path, caplog: Log, run: Run) -> None:
+def test_each_local_tensor_that_differs_is_an_error(tmp_path: Path, run: Run) -> None:
     def make(seed: int) -> Loop:
         model = make_model()
         model.large = nn.Parameter(torch.ones(description.MIN_FROZEN_BYTES), requires_grad=False)
@@ -270,14 +273,13 @@ def test_each_local_tensor_that_differs_is_named(tmp_path: Path, caplog: Log, ru
 
     make(seed=0).attach(tmp_path / "run").close()
     loop = make(seed=1)
-    with loop.attach(tmp_path / "run"):
+    with pytest.raises(ModelMismatch, match=r"\. large: "), loop.attach(tmp_path / "run"):
         loop.model.large.data[1] = 2  # The sample leaves this value out.
         loop.model.growing = torch.ones(2)
         loop.model.late = torch.ones(2)
         loop.model.potential += 1
-        loop.train(4)
-    warned = list_logged_field(caplog, Code.TENSORS_MAY_DIFFER, "names")
-    assert warned == [["growing", "late"], ["noise"], ["large"]]
+        with pytest.raises(ModelMismatch, match=r"\. growing, late: .*\. noise: "):
+            loop.train(4)
     assert "may differ in growing, large, late" in run("export", tmp_path / "run", "-o", tmp_path / "x.safetensors")[1]
     assert_same_state(load_file(tmp_path / "x.safetensors"), loop.model)
 

@@ -12,6 +12,7 @@ from torch.optim.adam import adam
 
 from spikemesh.diloco.attached import hooks
 from spikemesh.diloco.attached.node import AttachedNode
+from spikemesh.errors import ModelMismatch
 from spikemesh.notices import Code
 from testbed import hang
 from tests.diloco.attached.support import Loop, make_model
@@ -65,14 +66,34 @@ def loop() -> Loop:
 def test_capture_is_no_step_and_warns(
     loop: Loop, tmp_path: Path, caplog: pytest.LogCaptureFixture, is_new_optimizer: bool
 ) -> None:
-    with loop.attach(tmp_path, sync_every=1) as swarm, capture():
-        if is_new_optimizer:
-            loop.optimizer = torch.optim.SGD(loop.model.parameters())
-        loop.idle(3)
-        swarm.log(loss=torch.tensor(1.0))
-        with pytest.raises(ValueError, match="replay"):
-            swarm.after_replay()
-    assert swarm.step == 0 and len(find_logged(caplog, Code.STEP_CAPTURED)) == 1
+    with loop.attach(tmp_path, sync_every=1) as swarm:
+        with capture():
+            if is_new_optimizer:
+                loop.optimizer = torch.optim.SGD(loop.model.parameters())
+            loop.idle(3)
+            swarm.log(loss=torch.tensor(1.0))
+            with pytest.raises(ValueError, match="replay"):
+                swarm.after_replay()
+        assert swarm.step == 0 and len(find_logged(caplog, Code.STEP_CAPTURED)) == 1
+        swarm.after_replay()
+
+
+@pytest.mark.parametrize("logs", [False, True])
+def test_unreported_replays_raise_and_their_training_is_kept(loop: Loop, tmp_path: Path, logs: bool) -> None:
+    graph = Graph(loop)
+    num_replays = 0
+    with pytest.raises(ModelMismatch, match="after_replay"), loop.attach(tmp_path, sync_every=50) as swarm:
+        loop.train()
+        with capture():
+            loop.idle()
+        while num_replays < 2 * hooks.MAX_LOGS_WITHOUT_REPLAY:
+            graph.replay()
+            num_replays += 1
+            trained = loop.weights
+            if logs:
+                swarm.log(loss=1.0)
+    assert torch.equal(loop.weights, trained) and len(swarm.run.log()) == 1
+    assert num_replays == hooks.MAX_LOGS_WITHOUT_REPLAY * (1 if logs else 2)
 
 
 def test_reported_replays_end_rounds_and_keep_the_addresses(loop: Loop, tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from torch import nn
 
 import spikemesh
 from spikemesh.diloco.outer import OuterOptimizer
-from spikemesh.errors import StoreBusy, StoreFull, TicketError, TrafficLimitReached
+from spikemesh.errors import ModelMismatch, StoreBusy, StoreFull, TicketError, TrafficLimitReached
 from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.node_thread import find_node
@@ -156,25 +156,28 @@ def test_resuming_restores_weights_buffers_and_step_but_not_the_optimizer(tmp_pa
 
 
 @pytest.mark.parametrize("part", ["", "2"])
-def test_loaded_weights_last_until_the_next_step(tmp_path: Path, caplog: pytest.LogCaptureFixture, part: str) -> None:
+def test_step_from_loaded_weights_is_refused(tmp_path: Path, caplog: pytest.LogCaptureFixture, part: str) -> None:
     loop = Loop()
     other = make_model(seed=5).get_submodule(part)
-    with loop.attach(tmp_path, sync_every=50):
+    swarm = loop.attach(tmp_path, sync_every=50)
+    with pytest.raises(ModelMismatch, match="load_state_dict"), swarm:
         caplog.clear()
         loop.train(2)
         trained = loop.weights
         snapshot = copy.deepcopy(loop.model)
         torch.save(loop.model, io.BytesIO())
         loop.model.load_state_dict(make_model(seed=6).state_dict())
-        loop.model.load_state_dict(snapshot.state_dict())  # Swapping weights in and out is not worth a warning.
+        loop.model.load_state_dict(snapshot.state_dict())  # Swapping weights in and out is fine.
         snapshot.load_state_dict(make_model(seed=6).state_dict())
         loop.idle()
         assert not caplog.records
         loop.model.get_submodule(part).load_state_dict(other.state_dict())
         assert torch.equal(loop.model[2].weight, make_model(seed=5)[2].weight)
-        loop.idle()
-        assert torch.equal(loop.weights, trained) and find_logged(caplog, Code.LOADED_WEIGHTS_DISCARDED)
+        with pytest.raises(ModelMismatch, match="load_state_dict"):
+            loop.train()
+        assert torch.equal(loop.weights, trained) and swarm.step == 3
         loop.model.load_state_dict(make_model(seed=6).state_dict())
+    assert len(swarm.run.log()) == 2, "closing publishes the training before it raises"
     assert get_relative_error(loop.weights, trained) < 0.05
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -21,11 +22,9 @@ import spikemesh
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.outer import OuterOptimizer
 from spikemesh.diloco.policy import MemberRounds
-from spikemesh.errors import DataError, DuplicateKey, StoreBusy
-from spikemesh.notices import Code
+from spikemesh.errors import DataError, DuplicateKey, ModelMismatch, StoreBusy
 from testbed import hang
 from tests.diloco.attached.support import INPUTS, LOOPBACK, TARGETS, Loop, get_relative_error, make_model
-from tests.support.logs import find_logged, list_logged_field
 
 pytestmark = pytest.mark.long
 
@@ -274,15 +273,17 @@ def test_optimizer_inside_another_is_counted_once(tmp_path: Path, attached: str)
     assert swarm.step == 7
 
 
-def test_new_optimizer_for_unshared_parameters_warns_at_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("local", [[], ["2.weight"], ["2.*"]])
+def test_new_optimizer_trains_only_what_is_shared_or_declared_local(tmp_path: Path, local: list[str]) -> None:
     loop = Loop()
-    with loop.attach(tmp_path):
+    is_allowed = local == ["2.*"]
+    with loop.attach(tmp_path, local=local):
         loop.model[2] = nn.Linear(32, 2)
+        before = loop.model[2].weight.clone()
         head = Loop(loop.model, torch.optim.Adam(loop.model[2].parameters()))
-        head.train(1)
-        assert list_logged_field(caplog, Code.PARAMETER_NOT_SHARED, "name") == ["2.weight"]
-        head.train(2)
-    assert len(find_logged(caplog, Code.PARAMETER_NOT_SHARED, Code.TENSORS_MAY_DIFFER)) == 1
+        with contextlib.nullcontext() if is_allowed else pytest.raises(ModelMismatch, match="trains 2"):
+            head.train(3)
+        assert torch.equal(loop.model[2].weight, before) != is_allowed
 
 
 # --- The guide

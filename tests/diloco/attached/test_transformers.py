@@ -62,6 +62,24 @@ def test_identical_trainers_read_different_batches(tmp_path: Path) -> None:
         train(make_base(), tmp_path / "third", load_best_model_at_end=True)
 
 
+def test_trainer_that_would_repeat_the_batches_of_others_does_not_join(tmp_path: Path) -> None:
+    class Rows(torch.utils.data.IterableDataset):
+        def __iter__(self) -> Any:
+            return ({"input_ids": row, "labels": row} for row in TOKENS)
+
+    def join(run: str | Path, **options: Any) -> spikemesh.SwarmCallback:
+        callback = spikemesh.SwarmCallback(run, buckets=[tmp_path / "bucket"], options=LOOPBACK, **options)
+        arguments = TrainingArguments(tmp_path / "output", max_steps=1, save_strategy="no", use_cpu=True)
+        Trainer(make_base(), arguments, train_dataset=Rows(), callbacks=[callback]).train()
+        return callback
+
+    ticket = join(tmp_path / "first").swarm.invite()
+    with pytest.raises(ValueError, match="has_own_data=True"):
+        join(ticket, folder=tmp_path / "second")
+    assert not (tmp_path / "second").exists()
+    assert len(join(ticket, folder=tmp_path / "second", has_own_data=True).swarm.run.log()) == 3
+
+
 @pytest.mark.parametrize("keeps_model", [True, False])
 def test_interrupted_cell_runs_again(tmp_path: Path, *, keeps_model: bool) -> None:
     model = make_base()

@@ -12,6 +12,7 @@ import pytest
 from spikemesh.notices import Code
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.consent import Consent, accept_costs
+from spikemesh.run.costs.traffic import TrafficMeter
 from spikemesh.run.costs.usage import estimate_costs
 from spikemesh.run.download.bootstrap import Contact, load_or_fetch_overview
 from spikemesh.run.folder import Origin, RunFolder
@@ -31,7 +32,8 @@ async def member(mesh: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr("spikemesh.run.costs.usage.compute_yearly_history_bytes", lambda _: GROWTH_BYTES)
     await mesh.join(0)
     node = await mesh.join(1)
-    consent = Consent(node, RunFolder(tmp_path), lambda roster: estimate_costs(roster, NodeConfig(), None))
+    folder = RunFolder(tmp_path)
+    consent = Consent(node, folder, lambda roster: estimate_costs(roster, NodeConfig(), None), TrafficMeter(folder))
     task = asyncio.ensure_future(consent.run())
     yield node
     task.cancel()

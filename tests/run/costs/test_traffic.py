@@ -15,6 +15,7 @@ import msgspec
 import numpy as np
 import pytest
 
+import spikemesh
 from spikemesh.errors import TrafficLimitReached
 from spikemesh.notices import Code, Notice
 from spikemesh.run.backups import get_backup_path, write_with_backup
@@ -34,8 +35,10 @@ from spikemesh.run.startup import open_bucket
 from spikemesh.run.stop import stop_node
 from spikemesh.ui.dashboard.state import StateReader
 from spikemesh.utils.files.downloads import DATASET_DOWNLOADS
+from spikemesh.utils.units import format_bytes
 from testbed.hang import wait_until
 from testbed.volunteers.join import _make_fake_volunteer, create_fake_run
+from tests.run.moderated import create_tiny_run
 from tests.ui.cli.conftest import Run
 
 LIMIT_BYTES = 20_000_000_000
@@ -174,6 +177,26 @@ def test_the_limit_interrupts_the_first_download(nodes: Nodes, run: Run, tmp_pat
         time_s = datetime.datetime(2030, 12, day, 12).timestamp()
         notices = find_notices(msgspec.structs.replace(stats, time_s=time_s, month_bytes=month_bytes))
         assert any(notice.code is Code.TRAFFIC_LIMIT_NEAR for notice in notices) == is_warned
+
+
+def test_a_volunteer_rests_at_the_limit_that_it_was_told(nodes: Nodes, run: Run, tmp_path: Path) -> None:
+    founder = create_tiny_run(tmp_path / "founder", None, public=True)
+    with spikemesh.join(founder, train=False, bind="127.0.0.1:0") as organizer:
+        folder = RunFolder(tmp_path / "volunteer")
+        nodes.start(organizer.ticket, {"train": False}, folder.path)
+        (statement,) = (event for event in nodes.events if event.code is Code.USAGE_ESTIMATED)
+        told_bytes = statement.fields["monthly_limit_bytes"]
+        assert f"never more than {format_bytes(told_bytes)} a month" in statement.text
+        DATASET_DOWNLOADS.add(told_bytes)
+        nodes.wait_for(Code.RESTING)
+        stop_node(folder.path)
+        nodes.start(folder.path, {})
+        nodes.wait_for(Code.RESTING, 2)
+        assert traffic.find_rest(folder) and not organizer.statistics().monthly_limit_bytes
+
+        run("config", folder.path, "--set", "monthly-gb=0")
+        nodes.wait_for(Code.NODE_STARTED, 2)
+    assert sum(event.code is Code.LIMITS_ACTIVE for event in nodes.events) == 0, "the limit has never changed by itself"
 
 
 def test_a_wrong_clock_neither_grants_more_traffic_nor_blocks_later_months() -> None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+import spikemesh
 from spikemesh.lm.data.estimate import estimate_dataset
 from spikemesh.lm.data.listing import DataFile, Listing, Web
 from spikemesh.lm.plan.planner import Scenario, plan_run
@@ -17,6 +19,7 @@ from spikemesh.lm.train import DevicePlan
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.capacity import TYPICAL_AGGREGATORS
 from spikemesh.run.costs.usage import describe_usage
+from spikemesh.run.merged_weights import read_records
 from spikemesh.swarm.crdt import Settings
 from spikemesh.swarm.crdt.aggregates import GOSSIP_BYTES_PER_DAY
 from spikemesh.utils.units import format_bytes
@@ -78,3 +81,17 @@ def test_statement_agrees_with_the_planner(name: str, num_workers: int, is_publi
         data_bytes = format_bytes(30 * notice.fields["data_bytes"])
         assert re.search(f"a month +about 600 GB .*, and {data_bytes} for the dataset", notice.text)
     assert "dataset" not in describe_usage(Path("node"), roster, config, None).text
+
+
+def test_a_short_run_announces_what_it_needs_until_its_end(tmp_path: Path) -> None:
+    def announce(num_tokens: int) -> str:
+        run = spikemesh.create(tmp_path / str(num_tokens), preset="tiny", tokens=num_tokens, public=True)
+        preset = load_preset("tiny")
+        usage = estimate_usage(
+            preset.family, preset.train, DevicePlan(micro_batch=1), DATASET, num_threads=1, has_mirror=False
+        )
+        usage = replace(usage, tokens_per_s=1000.0, cache_bytes=0, data_bytes_per_day=0.0)
+        return describe_usage(tmp_path, read_records(run.path).roster, NodeConfig(), usage).text
+
+    assert re.match(r".* 8 min 00 s,\nwith about [\d.]+ MB of disk space and [\d.]+ MB of traffic", announce(480_000))
+    assert announce(10**10).startswith("spikemesh will use")

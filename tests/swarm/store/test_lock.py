@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from spikemesh.errors import StoreError
+from spikemesh.errors import StoreBusy, StoreError
 from spikemesh.swarm.store import Store
-from spikemesh.utils.files.lock import find_unsafe_filesystem, is_locked, is_unused
+from spikemesh.utils.files.lock import find_unsafe_filesystem, folder_lock, is_locked, is_unused
 from testbed.machine import needs_posix
 
 MOUNTS = """\
@@ -47,3 +47,25 @@ def test_file_system_without_locks_is_refused(tmp_path: Path, monkeypatch: pytes
         Store.open(tmp_path)
     assert (tmp_path / "lock").exists() and not is_locked(tmp_path)
     assert not is_unused(tmp_path / "lock"), "without locks, nothing is known to be abandoned"
+
+
+@needs_posix("mounts")
+def test_machines_that_miss_each_others_locks_still_take_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("spikemesh.utils.files.lock.find_unsafe_filesystem", lambda _: "fuse.sshfs")
+    monkeypatch.setattr("spikemesh.utils.files.lock.try_lock", lambda *_, **__: True)
+
+    def lock_on(host: str) -> Any:
+        monkeypatch.setattr("socket.gethostname", lambda: host)
+        return folder_lock(tmp_path)
+
+    with lock_on("desk"):
+        left_by_crash = (tmp_path / "lock").read_bytes()
+        with pytest.raises(StoreBusy, match="desk"), lock_on("laptop"):
+            pass
+    with lock_on("laptop"):
+        pass
+    (tmp_path / "lock").write_bytes(left_by_crash)
+    with lock_on("desk"):
+        pass
+    with lock_on("laptop"):
+        pass

@@ -74,7 +74,7 @@ def check_accessibility(page: Page) -> None:
 
 
 def test_report_shows_the_run_offline(page: Page, finished_run: Path, run: Run, tmp_path: Path) -> None:
-    assert run("dashboard", finished_run, "--report", tmp_path / "run.html")[0] == 0
+    assert run("dashboard", finished_run, "--report", tmp_path / "run.html", "--sample")[0] == 0
     page.goto((tmp_path / "run.html").as_uri())
     assert page.locator("#summary").inner_text().startswith("Training is complete")
     assert get_fact(page, "Digest").inner_text() == spikemesh.open(finished_run).statistics().digest[:10]
@@ -90,13 +90,13 @@ def test_another_family_has_text_and_no_spikes(
     page: Page, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = spikemesh.create(tmp_path / "run", model=tied_family.__file__, data=text).path
-    write_report(folder, tmp_path / "run.html")
+    write_report(folder, tmp_path / "run.html", with_sample=True)
     page.goto((tmp_path / "run.html").as_uri())
     expect(page.locator("#sample")).to_be_visible()
     assert not re.search("neuron|raster|spik(?!emesh)", page.locator("body").inner_text(), re.IGNORECASE)
 
     monkeypatch.setenv(FAMILIES_VARIABLE, str(tmp_path))
-    write_report(folder, tmp_path / "run.html")
+    write_report(folder, tmp_path / "run.html", with_sample=True)
     page.reload()
     expect(page.locator("#model-note")).to_contain_text("lacks the code")
     expect(page.locator("#sample")).to_be_hidden()
@@ -104,7 +104,7 @@ def test_another_family_has_text_and_no_spikes(
 
 def test_report_reveals_no_path_and_can_omit_the_sample(finished_run: Path, run: Run, tmp_path: Path) -> None:
     assert "canary" in (finished_run / "events.jsonl").read_text()
-    assert run("dashboard", finished_run, "--report", tmp_path / "run.html", "--no-sample")[0] == 0
+    assert run("dashboard", finished_run, "--report", tmp_path / "run.html")[0] == 0
     html = (tmp_path / "run.html").read_text()
     assert "canary" not in html and '"model":null' in html
 
@@ -116,7 +116,7 @@ def test_report_survives_missing_and_damaged_files(
     folder = Path(shutil.copytree(finished_run, tmp_path / "run"))
     for name in ("status.json", "metrics.jsonl", "members.json", "model_sample.json", "events.jsonl"):
         (folder / name).unlink(missing_ok=True) if content is None else (folder / name).write_bytes(content)
-    write_report(folder, tmp_path / "run.html")
+    write_report(folder, tmp_path / "run.html", with_sample=True)
     page.goto((tmp_path / "run.html").as_uri())
     assert page.locator("#summary").inner_text() == "This node has not started yet."
 

@@ -23,7 +23,7 @@ from spikemesh.utils.coordinates import BufferSpec, Vector
 class SharedBuffers:
     """The model's tensors that the run shares, which `Genesis.buffers` lists. Use it from the user's thread.
 
-    A tensor with another shape or kind of dtype than the run's is left alone, and `LocalState` warns of it.
+    A tensor with another shape or kind of dtype than the run's is left alone, and `LocalState` reports it.
 
     Attributes:
         reset: The history reset at the last `load`, or None before the first. When it changes, the buffers may hold

@@ -1,8 +1,8 @@
 """The PyTorch hooks through which `attach` follows a training loop that it does not own. There are three kinds:
 
 - Hooks on the attached optimizers report each step.
-- Hooks on the modules copy the weights before a `load_state_dict()`, so that it can be undone at the next step.
-- One global hook on all optimizers notices when the loop continues with a new optimizer.
+- Hooks on the modules copy the weights before a `load_state_dict()`, so that the next step can refuse other weights.
+- Global hooks on all optimizers notice when the loop continues with a new optimizer, or trains what is not shared.
 
 A CUDA graph runs the hooks only while it captures `optimizer.step()`, which changes no weight and forbids waiting for
 the GPU. They do nothing then. Its replays run no Python code, so the user reports them with `Swarm.after_replay`.
@@ -18,10 +18,12 @@ from weakref import WeakKeyDictionary, WeakSet
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from spikemesh.diloco.attached.model import AttachedModel
+from spikemesh.diloco.attached.tensors import unwrap
+from spikemesh.errors import ModelMismatch
 from spikemesh.notices import Code, Notice, log_notice
 
 _HOOKS_BY_MODULE: WeakKeyDictionary[nn.Module, Hooks] = WeakKeyDictionary()
@@ -38,14 +40,20 @@ FIRST_STEP_TIMEOUT_S = 300.0
 
 REPLAY_HINT = "If a CUDA graph replays `optimizer.step()`, call `swarm.after_replay()` after each replay."
 
+MAX_LOGS_WITHOUT_REPLAY = 100
+"""A loop that calls `Swarm.log` this often after a capture is training, and has forgotten to report its replays."""
+
 
 class Hooks:
     """Calls `after_step` after each step of the model's last optimizer, until `remove` is called.
 
     If the loop goes on with a new optimizer for the same parameters, that one is observed instead.
 
-    A `load_state_dict` lasts only until the next step. Otherwise the difference between a checkpoint and the run's
-    weights would be added to everybody's model.
+    A step from weights that `load_state_dict` has brought raises `ModelMismatch`. Otherwise the difference between a
+    checkpoint and the run's weights would be added to everybody's model.
+
+    Attributes:
+        awaits_replay: Whether a CUDA graph has captured the step, and no step has been reported since.
     """
 
     def __init__(self, model: AttachedModel, after_step: Callable[[], None]) -> None:
@@ -53,13 +61,14 @@ class Hooks:
         self._after_step = after_step
         self._before_load: list[Tensor] | None = None
         self._is_stepping = False
-        self._has_warned = False
+        self.awaits_replay = False
+        self._num_logs_without_replay = 0
         self._modules = [module for module in model.module.modules() if _has_own_tensors(module)]
         self._handles = [module.register_load_state_dict_pre_hook(_on_load) for module in self._modules]  # type: ignore[no-untyped-call]
         self._step_handles: list[RemovableHandle] = []
         self._num_missed: dict[Optimizer, int] = {}
         """For each attached optimizer, the steps that others have taken on its parameters since its own last step."""
-        self._checked: WeakSet[Optimizer] = WeakSet()  # Those that `_warn_of_unshared` has seen.
+        self._checked: WeakSet[Optimizer] = WeakSet()  # Those that `before_any_step` has accepted.
         self._observe_optimizers()
         _HOOKS_BY_MODULE.update(dict.fromkeys(self._modules, self))
         _ACTIVE_HOOKS.add(self)
@@ -80,14 +89,13 @@ class Hooks:
         self._num_missed = dict.fromkeys(optimizers, 0)
 
     def remove(self) -> None:
-        """Remove all hooks, and undo a `load_state_dict` since the last step."""
+        """Remove all hooks. Call `undo_load` afterward."""
         _ACTIVE_HOOKS.discard(self)
         self._first_step_timer.cancel()
         for handle in (*self._handles, *self._step_handles):
             handle.remove()
         for module in self._modules:
             del _HOOKS_BY_MODULE[module]
-        self._undo_load()
 
     def observes(self, model: nn.Module) -> bool:
         """Return whether any part of `model` has these hooks."""
@@ -97,24 +105,29 @@ class Hooks:
         if self._before_load is None:
             self._before_load = self._model.copy_shards()
 
-    def _undo_load(self) -> None:
+    def undo_load(self) -> ModelMismatch | None:
+        """Undo a `load_state_dict` since the last step. Return the error to raise if it has left other weights."""
         weights = self._before_load
-        if weights is None:
-            return
         self._before_load = None
-        had_changed = self._model.restore_shards(weights)
-        if had_changed and not self._has_warned:
-            self._has_warned = True
-            text = "discarded the weights from load_state_dict, because an attached model follows its run"
-            hint = "Load a checkpoint before `attach` to start a new run from it, or after the `with` block to use it."
-            log_notice(Notice.warning(Code.LOADED_WEIGHTS_DISCARDED, text, hint=hint))
+        if weights is None or not self._model.restore_shards(weights):
+            return None
+        return ModelMismatch(
+            "load_state_dict has replaced the weights of an attached model, which must follow its run. The model has "
+            "its earlier weights again.",
+            hint="Load a checkpoint before `attach` to start a new run from it, or after the `with` block to use it. "
+            "To try other weights in between, load the model's own again before the next step.",
+        )
+
+    def _refuse_load(self) -> None:
+        if error := self.undo_load():
+            raise error
 
     def _begin_step(self, optimizer: Optimizer, *_: object) -> None:
         if is_capturing():
             self._note_capture()
             return
         self._num_missed[optimizer] = 0
-        self._undo_load()
+        self._refuse_load()
         self._is_stepping = True
 
     def _end_step(self, *_: object) -> None:
@@ -124,6 +137,7 @@ class Hooks:
 
     def _report_step(self) -> None:
         self._first_step_timer.cancel()
+        self.awaits_replay = False
         self._after_step()
 
     def _note_capture(self) -> None:
@@ -131,13 +145,35 @@ class Hooks:
             text = "a CUDA graph is capturing optimizer.step(), and spikemesh cannot see its replays"
             hint = "Call `swarm.after_replay()` after each replay. Otherwise no round ends."
             log_notice(Notice.warning(Code.STEP_CAPTURED, text, hint=hint))
+            self.awaits_replay = True
         self._model.has_cuda_graph = True
+
+    def note_log(self) -> None:
+        """Raise if the loop keeps logging steps of a CUDA graph, and reports none of them."""
+        self._num_logs_without_replay += self.awaits_replay
+        if self.awaits_replay and self._num_logs_without_replay >= MAX_LOGS_WITHOUT_REPLAY:
+            raise describe_unseen_replays()
 
     def after_replay(self) -> None:
         """Report a step that a CUDA graph has taken."""
         self._model.has_cuda_graph = True
-        self._undo_load()
+        self._refuse_load()
         self._report_step()
+
+    def before_any_step(self, optimizer: Optimizer) -> None:
+        """Refuse a new optimizer that would train what is not shared. This is called for all of the process."""
+        if optimizer in self._num_missed or optimizer in self._checked:
+            return
+        model = self._model
+        unshared = _collect_parameters(optimizer) - set(model.tensors.trainable.values())
+        for name, parameter in unwrap(model.module).named_parameters():
+            if parameter in unshared and parameter.requires_grad and not model.may_differ(name):
+                raise ModelMismatch(
+                    f"a new optimizer trains {name}, which the run does not share.",
+                    hint="To share it, start a new run from this model with that optimizer. To train it only on this "
+                    f'worker, pass local=["{name}"] to `attach`.',
+                )
+        self._checked.add(optimizer)
 
     def after_any_step(self, optimizer: Optimizer) -> None:
         """Follow the loop to a new optimizer. This is called for all optimizers of the process."""
@@ -148,9 +184,6 @@ class Hooks:
             if not parameters.isdisjoint(self._model.trainable.values()):
                 self._note_capture()
             return
-        if optimizer not in self._checked:
-            self._checked.add(optimizer)
-            self._warn_of_unshared(parameters)
         for old in self._model.optimizers[::-1]:
             if not parameters.isdisjoint(_collect_parameters(old)):
                 self._num_missed[old] += 1
@@ -158,19 +191,10 @@ class Hooks:
                     self._replace(old, optimizer)
                 return
 
-    def _warn_of_unshared(self, parameters: set[Tensor]) -> None:
-        shared = set(self._model.tensors.trainable.values())
-        for name, parameter in self._model.module.named_parameters():
-            if parameter in parameters and parameter not in shared and parameter.requires_grad:
-                text = f"a new optimizer trains {name}, which is not shared"
-                hint = "A run's shared parameters are fixed. To share more, start a new run from this model."
-                log_notice(Notice.warning(Code.PARAMETER_NOT_SHARED, text, hint=hint, name=name))
-                return
-
     def _replace(self, old: Optimizer, new: Optimizer) -> None:
         self._model.optimizers = [new if optimizer is old else optimizer for optimizer in self._model.optimizers]
         self._observe_optimizers()
-        self._undo_load()
+        self._refuse_load()
         if new is self._model.optimizers[-1]:
             for _ in range(STEPS_TO_REPLACE):  # Report the steps that the new optimizer has already taken.
                 self._report_step()
@@ -180,6 +204,14 @@ def is_capturing() -> bool:
     """Return whether a CUDA graph is recording this thread's work, instead of the GPU doing it."""
     # Without the first condition, this would initialize CUDA, or fail in a build of torch that lacks it.
     return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
+
+
+def describe_unseen_replays() -> ModelMismatch:
+    return ModelMismatch(
+        "a CUDA graph has captured optimizer.step(), but no replay was reported, so its training is not published. "
+        "The model keeps its own weights.",
+        hint="Call `swarm.after_replay()` after each replay.",
+    )
 
 
 def _warn_of_no_step() -> None:
@@ -193,8 +225,14 @@ def _collect_parameters(optimizer: Optimizer) -> set[Tensor]:
 
 @cache
 def _observe_all_optimizers() -> None:
-    """Register a global hook, once. Removing it again could break the step of an optimizer in another thread."""
+    """Register the global hooks, once. Removing them could break the step of an optimizer in another thread."""
+    register_optimizer_step_pre_hook(torch.compiler.disable(_before_any_step))  # type: ignore[no-untyped-call]
     register_optimizer_step_post_hook(torch.compiler.disable(_after_any_step))  # type: ignore[no-untyped-call]
+
+
+def _before_any_step(optimizer: Optimizer, *_: object) -> None:
+    for hooks in [*_ACTIVE_HOOKS]:
+        hooks.before_any_step(optimizer)
 
 
 def _after_any_step(optimizer: Optimizer, *_: object) -> None:

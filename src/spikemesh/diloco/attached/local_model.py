@@ -30,6 +30,7 @@ class AttachedLocalModel(LocalModel):
 
     Attributes:
         learner: The learner of this model.
+        local: The tensors that are not shared.
         node: The node that the model trains for. Replace it if the node restarts with a new key.
         digest: The hash of the merged weights and buffers that were loaded at the start, or by `load_merged_model`.
     """
@@ -63,8 +64,8 @@ class AttachedLocalModel(LocalModel):
         )
 
         self._buffers = SharedBuffers(model, genesis, session.initial_weights)
-        self._local = LocalState(model, session.folder, genesis)
-        self._local.start()
+        self.local = LocalState(model, session.folder, genesis)
+        self.local.start()
         self._buffers.load(replica)
         self.digest = replica.digest.hex()
         self.learner = Learner(
@@ -74,9 +75,9 @@ class AttachedLocalModel(LocalModel):
             mirror=self._mirror,
             can_evaluate=model.can_evaluate,
             saves_state=False,  # Saving the unsent changes would take longer than publishing the rest.
-            step=self._local.step,
+            step=self.local.step,
         )
-        self._first_step = self._local.step
+        self._first_step = self.local.step
         self._initial_hash = self._weights.compute_hash()
 
     @property
@@ -89,7 +90,7 @@ class AttachedLocalModel(LocalModel):
         return self._weights.compute_hash() != self._initial_hash
 
     def summarize_round(self, num_steps: int, num_workers: int) -> RoundSummary:
-        self._local.check()
+        self.local.check()
         # The run's limit holds for `sync_every` steps at the initial learning rate, so scale it by both.
         num_rounds = max(num_steps, self.learner.round_length.num_steps) / self._config.sync_every
         max_change = self._config.max_change * num_rounds * self._peak_lr / self._initial_lr
@@ -118,11 +119,11 @@ class AttachedLocalModel(LocalModel):
             text = "some weights changed by more than this run's updates can hold, so the merged model will lag behind"
             hint = f"Start a new run with `max_change` above {max_change:.2g}."
             log_notice(Notice.warning(Code.UPDATE_CLIPPED, text, hint=hint, max_change=max_change))
-        self._local.save_step(step)
+        self.local.save_step(step)
 
     def finish(self) -> None:
         """After the node has stopped, compare and save the tensors that are not shared."""
-        self._local.finish(has_stepped=self.has_stepped)
+        self.local.finish(has_stepped=self.has_stepped)
         changed = {} if self.has_stepped else self._buffers.collect_changes().arrays
         if changed:
             text = f"discarded your changes to {format_names(changed)}, because the optimizer took no step"

@@ -3,9 +3,10 @@
 Nodes send neither large frozen parameters and buffers, nor non-persistent buffers (*transients*). These tensors come
 from each worker's own script, and the run records only a fingerprint of its creator's values.
 
-Users take equal digests, which hash only what is shared, to mean equal models. So every local tensor that differs from
-the creator's is named in a warning. The persistent ones are also saved, because `spikemesh export` runs without the
-user's script. `AttachedLocalModel` calls `start` once, `check` after each round, and `finish` at the end.
+Users take equal digests, which hash only what is shared, to mean equal models. So a local tensor that differs from the
+creator's is an error, unless the argument `local` of `attach` names it. The persistent ones are also saved, because
+`spikemesh export` runs without the user's script. `AttachedLocalModel` calls `start` once, `check` after each round,
+and `finish` at the end. These only collect the differences, so that `raise_if_differing` never interrupts a round.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from spikemesh.diloco.attached_model import (
     read_progress,
     write_progress,
 )
-from spikemesh.notices import Code, Notice, log_notice
+from spikemesh.errors import ModelMismatch
 from spikemesh.run.folder import RunFolder
 from spikemesh.swarm.codec import LazyTensor, iter_tensor_file_parts
 from spikemesh.swarm.codec.buffers import MAX_TOTAL_BUFFER_BYTES
@@ -59,22 +60,24 @@ class LocalState:
         }
         self._samples = {name: model.read_sample(name) for name in self._local}
         self._transients = self._find_other_transients()
-        self._warned: set[str] = set()
+        self._reported: set[str] = set()
+        self._problems: list[tuple[set[str], str]] = []  # The names that no error has had yet, with the reason.
         progress = read_progress(folder)
         self.step = progress.step
         self._differing = frozenset(progress.differing)
         """The names of the tensors that were found to differ from the creator's. An export mentions them."""
 
     def start(self) -> None:
-        """Warn of the tensors that differ already, and save the local ones unless the folder has them."""
+        """Find the tensors that differ already, and save the local ones unless the folder has them."""
         # Joining has just compared the frozen parameters.
         suspects = [name for name, tensor in self._local.items() if tensor.kind != "frozen"]
         differing = self._find_differing(suspects)
+        self.raise_if_differing()
         if not self._folder.frozen_path.exists():
             self._save(differing | self._differing)
 
     def check(self) -> None:
-        """At the end of a round, warn of the tensors that have begun to differ. This reads only a sample of each."""
+        """At the end of a round, find the tensors that have begun to differ. This reads only a sample of each."""
         suspects = [name for name, sample in self._samples.items() if self._model.read_sample(name) != sample]
         differing = self._find_differing(suspects)
         for name in differing.intersection(suspects):
@@ -96,7 +99,7 @@ class LocalState:
         write_progress(self._folder, SavedProgress(step=step, differing=tuple(sorted(self._differing))))
 
     def _find_differing(self, suspects: Iterable[str]) -> frozenset[str]:
-        """Return the local `suspects` that differ from the creator's and the buffers that do not fit, and warn."""
+        """Return the local `suspects` that differ from the creator's and the buffers that do not fit."""
         model = self._model
         shared = self._genesis.buffers
         unfit = {spec.name for spec in shared if not model.fits(spec)}
@@ -104,8 +107,8 @@ class LocalState:
         unfit |= model.tensors.list_current_buffers(model.module).keys() - known
         unfit |= {name for name in self._local if model.find(name) is None}
         changed = {name for name in suspects if name not in unfit and not self._is_original(name)}
-        self._warn(unfit, UNFIT)
-        self._warn(changed, TOO_LARGE)
+        self._note(unfit, UNFIT)
+        self._note(changed, TOO_LARGE)
         return frozenset(unfit | changed)
 
     def _is_original(self, name: str) -> bool:
@@ -123,21 +126,30 @@ class LocalState:
         return differing
 
     def _check_transients(self) -> None:
-        """Once, warn of the differing transients that training has left alone. Those that change are neuron state."""
+        """Once, note the differing transients that training has left alone. Those that change are neuron state."""
         if self._transients:
             current = describe_transients(self._model)
-            self._warn({name for name, first in self._transients.items() if current.get(name) == first}, TRANSIENT)
+            self._note({name for name, first in self._transients.items() if current.get(name) == first}, TRANSIENT)
             self._transients = {}
 
-    def _warn(self, names: set[str], reason: str) -> None:
-        new = names - self._warned
+    def _note(self, names: set[str], reason: str) -> None:
+        new = {name for name in names - self._reported if not self._model.may_differ(name)}
         if new:
-            self._warned |= new
-            text = (
-                f"workers with the same digest may differ in {format_names(new)}. These tensors are not shared, "
-                f"because {reason}"
-            )
-            log_notice(Notice.warning(Code.TENSORS_MAY_DIFFER, text, names=sorted(new)))
+            self._reported |= new
+            self._problems.append((new, reason))
+
+    def raise_if_differing(self) -> None:
+        """Raise `ModelMismatch` if tensors have been found to differ since the last call."""
+        problems = self._problems
+        if not problems:
+            return
+        self._problems = []
+        causes = " ".join(f"{format_names(names)}: {reason}." for names, reason in problems)
+        example = min(problems[0][0])
+        raise ModelMismatch(
+            f"workers would end with different models, because some tensors differ and are not shared. {causes}",
+            hint=f'If each worker may keep its own, pass their names to `attach`, as in local=["{example}"].',
+        )
 
     def _save(self, differing: frozenset[str]) -> None:
         """Save what an export needs. An adapter is exported without its base model, which can be far larger."""

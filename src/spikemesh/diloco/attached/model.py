@@ -19,6 +19,7 @@ Autocast caches low-precision copies of the weights, so a write clears that cach
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 from functools import partial
 from typing import Literal
 
@@ -46,14 +47,20 @@ class AttachedModel:
 
     Args:
         evaluate: Returns the model's held-out loss.
+        local: Patterns for the names of tensors in which workers may differ.
 
     Attributes:
         has_cuda_graph: Whether a CUDA graph takes the optimizers' steps, and so relies on the addresses of their state.
     """
 
     def __init__(
-        self, module: nn.Module, optimizers: Sequence[Optimizer], evaluate: Callable[[], float | Tensor] | None
+        self,
+        module: nn.Module,
+        optimizers: Sequence[Optimizer],
+        evaluate: Callable[[], float | Tensor] | None,
+        local: Sequence[str] = (),
     ) -> None:
+        self._local = local
         self.module = module
         self.optimizers = optimizers
         self.has_cuda_graph = False
@@ -74,6 +81,10 @@ class AttachedModel:
     @property
     def can_evaluate(self) -> bool:
         return self._evaluate is not None
+
+    def may_differ(self, name: str) -> bool:
+        """Return whether the user has allowed this tensor to differ between workers."""
+        return any(fnmatchcase(name, pattern) for pattern in self._local)
 
     def follow(self) -> None:
         """On a rank other than 0, carry out commands until rank 0 calls `release`."""

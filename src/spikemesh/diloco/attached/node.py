@@ -60,6 +60,8 @@ class Ending(Enum):
     """The loop has raised an exception, or was stopped with Ctrl-C."""
     ABANDONED = auto()
     """A new call of `attach` takes over. The old `evaluate` may refer to a variable that holds the new model now."""
+    UNSEEN_STEPS = auto()
+    """A CUDA graph may have taken steps that nobody has reported. They must be neither published nor overwritten."""
 
 
 class AttachedNode:
@@ -224,6 +226,9 @@ class AttachedNode:
             text = f"training continues alone, because the node has stopped: {reason}"
             log_notice(Notice.error(Code.TRAINING_WITHOUT_NODE, text, reason=str(reason)))
 
+    def raise_if_differing(self) -> None:
+        self._model.local.raise_if_differing()
+
     def _wait_for_slower_workers(self) -> None:
         while self._is_running() and self._pacer.must_wait(self.learner.step):
             start_s = time.perf_counter()
@@ -241,6 +246,8 @@ class AttachedNode:
             learner.can_evaluate = False
         learner.round_tokens += self._step_log.take_report().num_tokens  # They were logged after the last step.
         try:
+            if ending is Ending.UNSEEN_STEPS:
+                return self
             if not self._model.has_stepped and self._model.has_changed():
                 text = (
                     "the weights have changed, but the optimizer that was passed to `attach` took no step. Nothing was "

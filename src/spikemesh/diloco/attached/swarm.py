@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from spikemesh import errors
-from spikemesh.diloco.attached.hooks import Hooks, is_attached, is_capturing
+from spikemesh.diloco.attached.hooks import Hooks, describe_unseen_replays, is_attached, is_capturing
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.node import AttachedNode, Ending
 from spikemesh.diloco.attached.start import Settings, iter_folders
@@ -44,6 +44,7 @@ def attach(
     options: Mapping[str, object] = {},
     topk_fraction: float = 0.25,
     max_change: float | None = None,
+    local: Sequence[str] = (),
 ) -> Swarm:
     """Train `model` together with other workers, in your own training loop.
 
@@ -81,6 +82,8 @@ def attach(
         topk_fraction: For a new run, the fraction of the parameters that each update sends.
         max_change: For a new run, the largest plausible root-mean-square change of the weights in one round. A larger
             update is withheld. This also sets the numeric range of updates. The default follows from the learning rate.
+        local: The names of tensors that are not shared, and in which workers may differ, such as `["teacher.*"]`. Any
+            other such tensor raises `ModelMismatch` once it differs from the creator's, or a new optimizer trains it.
 
     Returns:
         The connection to the run. Use it in a `with` statement, or call its `close` method.
@@ -114,6 +117,7 @@ def attach(
         raise ValueError(f"expected a folder or a ticket, got {run!r}. A run has a ticket only while a worker runs")
     if evaluate is not None and not callable(evaluate):
         raise ValueError(f"expected `evaluate` to be a function that returns the held-out loss, got {evaluate!r:.80}")
+    errors.check_is_list(local, "local")
     settings = Settings(
         sync_every=sync_every,
         workers=workers,
@@ -129,7 +133,7 @@ def attach(
         swarm._close_if_abandoned(model, first_choice)
     if is_attached(model):
         raise ValueError("this model is attached already. Call close() on its Swarm first")
-    attached = AttachedModel(model, optimizers, evaluate)
+    attached = AttachedModel(model, optimizers, evaluate, local)
     return Swarm(attached, first_choice, lambda: AttachedNode(attached, run, folder_path, settings))
 
 
@@ -173,7 +177,7 @@ class Swarm:
         data_seed: A seed for the order of the training data. It differs between workers and changes when a worker
             resumes, but is the same on all ranks of one worker.
         digest: The hash of the merged model that was last loaded, by `attach` or by `close`. Workers with equal
-            digests have identical weights and buffers, except for tensors that a warning has named.
+            digests have identical weights and buffers, except for the tensors in `local`.
     """
 
     def __init__(self, model: AttachedModel, folder: Path, start_node: Callable[[], AttachedNode]) -> None:
@@ -227,6 +231,7 @@ class Swarm:
         else:
             self._node.after_step()
             self._model.release()
+            self._node.raise_if_differing()
 
     def after_replay(self) -> None:
         """Count a step that a CUDA graph has taken. Call this after each replay of a graph with `optimizer.step()`.
@@ -262,7 +267,11 @@ class Swarm:
             raise ValueError(f"the loss must be one number, got a tensor of shape {[*loss.shape]}")
         if num_tokens < 0:
             raise ValueError(f"num_tokens must not be negative, got {num_tokens}")
-        if self._node is not None and not is_capturing():
+        if is_capturing():
+            return
+        if self._hooks is not None:
+            self._hooks.note_log()
+        if self._node is not None:
             self._node.log(loss, int(num_tokens))
 
     def invite(self, name: str | None = None) -> str:
@@ -287,23 +296,36 @@ class Swarm:
 
         Raises:
             SpikemeshError: If the node failed earlier, for example on a full disk. The model keeps its own weights.
+            ModelMismatch: If the loop has loaded other weights, has changed a tensor that is not shared, or has
+                reported no replay of its CUDA graph.
         """
         has_failed = sys.exception() not in (None, self._origin.handled_error)
         self._close(Ending.FAILED if has_failed else Ending.FINISHED)
 
     def _close(self, ending: Ending) -> None:
-        if self._detach():
-            with closing(self._model.ranks):
-                self._run_on_rank_0(lambda: self._node.close(ending))  # type: ignore[union-attr]
+        hooks = self._detach()
+        if hooks is None:
+            return
+        mistake = hooks.undo_load()
+        is_finished = ending is Ending.FINISHED  # Otherwise a new error would hide the loop's.
+        if hooks.awaits_replay:
+            mistake = describe_unseen_replays()
+            ending = Ending.UNSEEN_STEPS
+        with closing(self._model.ranks):
+            self._run_on_rank_0(lambda: self._node.close(ending))  # type: ignore[union-attr]
+        if is_finished and mistake is not None:
+            raise mistake
+        if is_finished and self._node is not None:
+            self._node.raise_if_differing()
 
-    def _detach(self) -> bool:
-        """Remove the hooks from the model. Return False if they were removed already."""
+    def _detach(self) -> Hooks | None:
+        """Remove the hooks from the model, and return them. Return None if they were removed already."""
         hooks = self._hooks
         self._hooks = None
         _OPEN_SWARMS.discard(self)
         if hooks is not None:
             hooks.remove()
-        return hooks is not None
+        return hooks
 
     def _close_if_abandoned(self, model: nn.Module, folder: Path) -> None:
         """Close this swarm if a new call of `attach` needs its model or its folder, and nobody is using it."""
@@ -324,8 +346,9 @@ class Swarm:
             try:
                 self._close(ending)
             except errors.SpikemeshError as error:
-                log_notice(Notice.failure(Code.LAST_ROUND_UNPUBLISHED, "publish the last round", error))
-        elif self._detach():
+                log_notice(Notice.failure(Code.LAST_ROUND_UNPUBLISHED, "end cleanly", error))
+        elif hooks := self._detach():
+            hooks.undo_load()
             self._model.ranks.close()
             if self._node is not None:
                 self._node.abort()

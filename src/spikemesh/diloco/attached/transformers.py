@@ -10,8 +10,8 @@ from torch import nn
 from torch.optim import Optimizer
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
+from spikemesh.diloco.attached.start import is_ticket
 from spikemesh.diloco.attached.swarm import Swarm, attach
-from spikemesh.notices import Code, Notice, log_notice
 
 
 class SwarmCallback(TrainerCallback):
@@ -22,6 +22,8 @@ class SwarmCallback(TrainerCallback):
 
     Args:
         run: A new folder, a ticket, or the folder of a run to resume.
+        has_own_data: Whether no other worker reads the same batches in the same order. A `Trainer` whose sampler
+            cannot be reseeded, as with an iterable dataset, joins by ticket only if this is True.
         **options: The keyword arguments of `spikemesh.attach`, such as `sync_every`.
 
     Attributes:
@@ -34,8 +36,9 @@ class SwarmCallback(TrainerCallback):
         ```
     """
 
-    def __init__(self, run: str | Path, **options: Any) -> None:
+    def __init__(self, run: str | Path, *, has_own_data: bool = False, **options: Any) -> None:
         self._run = run
+        self._has_own_data = has_own_data
         self._options = options
         self.swarm: Swarm | None = None
 
@@ -52,10 +55,15 @@ class SwarmCallback(TrainerCallback):
     ) -> None:
         if args.load_best_model_at_end:
             raise ValueError("SwarmCallback ends with the run's merged weights. Set load_best_model_at_end=False")
+        sampler = _find_sampler(train_dataloader)
+        if sampler is None and is_ticket(self._run) and not self._has_own_data:
+            raise ValueError(
+                "cannot reseed this Trainer's sampler, so all workers may train on the same batches. Give each worker "
+                "its own data or its own order of it, and pass has_own_data=True to SwarmCallback"
+            )
         self.swarm = attach(model, optimizer, self._run, **self._options)
-        if not _reseed(train_dataloader, self.swarm.data_seed):
-            hint = "Give each worker its own data or its own `seed`."
-            log_notice(Notice.warning(Code.SAMPLER_NOT_RESEEDED, "cannot reseed this Trainer's sampler", hint=hint))
+        if sampler is not None:
+            sampler.initial_seed = self.swarm.data_seed
 
     def on_log(self, *_: Any, logs: Mapping[str, Any], **__: Any) -> None:  # type: ignore[override]
         if self.swarm is not None and "loss" in logs:
@@ -66,10 +74,9 @@ class SwarmCallback(TrainerCallback):
             self.swarm.close()
 
 
-def _reseed(source: Any, seed: int) -> bool:
-    """Find the seedable sampler of Accelerate inside a data loader and its wrappers. Return False if there is none."""
-    if hasattr(source, "initial_seed"):
-        source.initial_seed = seed
-        return True
-    parts = (getattr(source, name, None) for name in ("batch_sampler", "sampler"))
-    return any(_reseed(part, seed) for part in parts if part is not None)
+def _find_sampler(source: Any) -> Any:
+    """Find the seedable sampler of Accelerate inside a data loader and its wrappers. Return None if there is none."""
+    if source is None or hasattr(source, "initial_seed"):
+        return source
+    found = (_find_sampler(getattr(source, name, None)) for name in ("batch_sampler", "sampler"))
+    return next((sampler for sampler in found if sampler is not None), None)

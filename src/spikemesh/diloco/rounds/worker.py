@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.policy import MemberRounds, RoundPolicy
+from spikemesh.diloco.rounds.harm import HarmCheck
 from spikemesh.diloco.rounds.held_out_loss import MIN_CHECK_PERIOD_S, Evaluate, LossMonitor
 from spikemesh.diloco.rounds.manager import LoopState, RoundManager
 from spikemesh.diloco.rounds.throughput import ThroughputMeter
@@ -97,6 +98,7 @@ class Worker:
         policy: Replaces a member's policy of rounds for as long as it applies.
         loss_unit: How to show the losses that the loop reports.
         check_metrics: Returns a notice for each problem that the metrics of the latest step show.
+        harm: Pauses training that has gone wrong.
         restart_hint: How to continue after the node has stopped, if not with `spikemesh join`.
     """
 
@@ -115,11 +117,16 @@ class Worker:
         policy: RoundPolicy | None = None,
         loss_unit: LossUnit = UNKNOWN_LOSS_UNIT,
         check_metrics: Callable[[Mapping[str, float]], Iterable[Notice]] = lambda _: (),
+        harm: HarmCheck | None = None,
         restart_hint: str = "",
     ) -> None:
+        def get_any_pause_reason() -> Notice | None:
+            return get_pause_reason() or (None if harm is None else harm.get_pause_reason())
+
         self._node = node
         self._loop = loop
-        self.rounds = RoundManager(node=node, folder=folder, get_pause_reason=get_pause_reason, policy=policy)
+        self._harm = harm
+        self.rounds = RoundManager(node=node, folder=folder, get_pause_reason=get_any_pause_reason, policy=policy)
         self.clock = node.clock
         self._state = "starting"
         self._totals = _StepTotals()
@@ -297,6 +304,8 @@ class Worker:
 
     def record_step(self, report: StepReport) -> None:
         self._totals.add(report)
+        if self._harm is not None:
+            self._harm.record_step(self._totals.loss, self._check_metrics(self._totals.metrics))
 
     def end_round(self) -> None:
         """Record the speed of training since `start_round`."""

@@ -52,3 +52,9 @@ def check_monthly_gb(monthly_gb: float) -> None:
     """Raise `ValueError` unless a node can work within this limit."""
     if monthly_gb and not MIN_MONTHLY_GB <= monthly_gb <= MAX_MONTHLY_GB:
         raise ValueError(f"expected from {MIN_MONTHLY_GB} to {MAX_MONTHLY_GB:,.0f} GB, or 0 for no limit")
+
+
+def advise_higher_limit(limit_bytes: int, folder: str = "FOLDER") -> str:
+    """Return the hint for a node that needs more than its monthly limit."""
+    monthly_gb = max(MIN_MONTHLY_GB, round(2 * limit_bytes / 1e9))
+    return f"To allow {monthly_gb:,} GB, run `spikemesh config {folder} --set monthly-gb={monthly_gb}`."

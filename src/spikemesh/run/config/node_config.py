@@ -83,6 +83,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     yield_gpu: Annotated[bool, Meta(description="false: keep training while a game uses the GPU")] = True
     only_idle: Annotated[bool, Meta(description="true: also yield to programs that use the CPU")] = False
     pause_on_battery: Annotated[bool | None, Meta(description="default: true, except in the Python API")] = None
+    pause_on_harm: Annotated[bool, Meta(description="false: keep training a diverged or forged model")] = True
     nice: Annotated[int, Meta(description="nice value of the work on the CPU", ge=0, le=MAX_NICENESS)] = NICENESS
     duration: Annotated[str, Meta(description="stop this long after each start, such as 2h")] = field(
         default="", name="for"
@@ -92,7 +93,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     relay: Annotated[str, Meta(description="public, none, or URLs with commas; default: the ticket's")] = ""
     max_mbit: Annotated[float, Meta(description="upload limit in Mbit/s; 0 is unlimited", ge=0)] = 0.0
     link: Annotated[str, Meta(description="an aggregator's Mbit/s; default: 100/20, more without relays")] = ""
-    monthly_gb: Annotated[float, Meta(description="GB of traffic per month, down and up; 0 is unlimited")] = 0.0
+    monthly_gb: Annotated[float | None, Meta(description="GB per month; 0 is unlimited; default: as announced")] = None
     name: Annotated[str, Meta(description="name that other volunteers see")] = ""
     keep_gb: Annotated[float, Meta(description="disk budget for updates, in GB", ge=0, le=MAX_KEEP_GB)] = 4.0
     restore_gb: Annotated[float, Meta(description="disk budget for restore points, in GB", ge=0, le=MAX_KEEP_GB)] = 6.0
@@ -117,7 +118,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
         if self.link:
             link = parse_link(self.link)
         upload_mbit = min(link.upload_mbit, self.max_mbit or link.upload_mbit)
-        return Link(link.download_mbit, upload_mbit, self.monthly_gb)
+        return Link(link.download_mbit, upload_mbit, self.monthly_gb or 0.0)
 
     def without_option(self, name: str) -> NodeConfig:
         """Return a copy with one option reset to its default.

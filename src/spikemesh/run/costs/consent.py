@@ -3,6 +3,9 @@
 Costs rise in two ways: the admin decides something, or the history grows. The node's folder therefore holds the
 decisions and the size of the history that the user has accepted. A node compares two estimates with the same options
 and hardware: one for those decisions, and one for all. A change that the user makes thus never needs consent.
+
+An estimate can be wrong, and a run can lie about its dataset. So a volunteer's node also has a monthly limit of
+traffic, which follows from the accepted estimate.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import msgspec
 
 from spikemesh.notices import Code, Notice
 from spikemesh.run.backups import read_with_backup, write_with_backup
+from spikemesh.run.costs.traffic import TrafficMeter
 from spikemesh.run.costs.usage import Costs, compute_growth_bytes
 from spikemesh.run.folder import ACCEPTED, RunFolder
 from spikemesh.swarm.crdt import Roster, SignedManifest
@@ -49,9 +53,14 @@ class Consent:
 
     Args:
         estimate_costs: Returns this node's costs under a set of decisions.
+        meter: Gets the monthly limit that the accepted costs allow.
     """
 
-    def __init__(self, node: Node, folder: RunFolder, estimate_costs: Callable[[Roster], Costs]) -> None:
+    def __init__(
+        self, node: Node, folder: RunFolder, estimate_costs: Callable[[Roster], Costs], meter: TrafficMeter
+    ) -> None:
+        self._meter = meter
+        self._limit_basis: object = None
         self._node = node
         self._folder = folder
         self._estimate_costs = estimate_costs
@@ -103,6 +112,21 @@ class Consent:
         # The admin may have removed a sealer that padded the history. Any other manifest will be offered again.
         self._offered_bytes = 0
         self._checked = (current, accepted)
+        # A guest keeps its limit until it has agreed to be an aggregator.
+        self._limit_traffic(earlier, is_sealer=self._node.id in (earlier if self._change else current).sealers)
+
+    def _limit_traffic(self, accepted: Roster, *, is_sealer: bool) -> None:
+        """Keep a volunteer to the accepted costs. Those of other nodes depend on how many take part."""
+        basis = (accepted.settings, accepted.sealers, is_sealer)
+        if basis == self._limit_basis:  # Most decisions only admit guests, and an estimate takes time.
+            return
+        self._limit_basis = basis
+        is_volunteer = accepted.genesis.is_public and not is_sealer
+        limit_bytes = self._estimate_costs(accepted).monthly_limit_bytes if is_volunteer else 0
+        if self._meter.announce(limit_bytes) and limit_bytes:
+            text = f"this node now rests after {format_bytes(limit_bytes)} of traffic in a month"
+            hint = "To choose another limit, start it with --monthly-gb."
+            self._node.events.emit(Notice.info(Code.LIMITS_ACTIVE, text, hint=hint, limits=[text]))
 
     def _describe_change(self, accepted: Roster, current: Roster) -> str:
         """Say what the admin has done that needs consent. Return "" if nothing does."""

@@ -1,4 +1,6 @@
-"""Count a node's traffic in each calendar month, and tell when it has reached the option `monthly-gb`.
+"""Count a node's traffic in each calendar month, and tell when it has reached its limit.
+
+That is the option `monthly-gb`. Without it, a volunteer's node has the limit that it has announced (see `consent`).
 
 The count has both directions of the node's connections to peers and buckets, and the datasets that its process
 downloads. At the limit, `join.run_node` closes the node, and calls `rest`.
@@ -18,6 +20,7 @@ from spikemesh.errors import StoreError, TrafficLimitReached
 from spikemesh.notices import Code, Notice
 from spikemesh.run.backups import read_with_backup, write_with_backup
 from spikemesh.run.config.limits import LiveConfig
+from spikemesh.run.config.link import advise_higher_limit
 from spikemesh.run.folder import TRAFFIC, RunFolder
 from spikemesh.swarm.clock import run_in_thread
 from spikemesh.swarm.events import EventBus, describe_damaged_file
@@ -36,10 +39,12 @@ class Counts(msgspec.Struct):
 
     Attributes:
         month: The month in which the node has last counted, such as "2027-01".
+        announced_bytes: The monthly limit that the node has told its user, or 0 if it has none.
     """
 
     month: str = ""
     bytes_by_month: dict[str, int] = {}
+    announced_bytes: int = 0
 
     @property
     def num_bytes(self) -> int:
@@ -78,13 +83,18 @@ class TrafficMeter:
         return self._counts.num_bytes
 
     @property
-    def limit_gb(self) -> float:
-        """The limit, or 0 for none."""
-        return 0.0 if self.config is None else self.config.read().monthly_gb
-
-    @property
     def limit_bytes(self) -> int:
-        return round(self.limit_gb * 1e9)
+        """The limit, or 0 for none."""
+        if self.config is None:
+            return 0
+        monthly_gb = self.config.read().monthly_gb
+        return self._counts.announced_bytes if monthly_gb is None else round(monthly_gb * 1e9)
+
+    def announce(self, limit_bytes: int) -> bool:
+        """Set the limit that applies without the option `monthly-gb`. Return whether the node's limit has changed."""
+        old_bytes = self.limit_bytes
+        self._counts.announced_bytes = limit_bytes
+        return self.limit_bytes != old_bytes
 
     @property
     def is_at_limit(self) -> bool:
@@ -176,7 +186,7 @@ class TrafficMeter:
         return f"this node has reached its limit of {format_bytes(self.limit_bytes)} of traffic a month"
 
     def _advise(self) -> str:
-        return f"To raise the limit, run `spikemesh config {quote_path(self._folder.path)} --set monthly-gb=N`."
+        return advise_higher_limit(self.limit_bytes, quote_path(self._folder.path))
 
 
 def find_rest(folder: RunFolder) -> Notice | None:

@@ -4,8 +4,9 @@ The sizes come from `capacity`. The traffic also depends on how fast the workers
 a new node does not know. So the statement names the speed that it assumes, and gives a private run's traffic for each
 worker. In a public run, a guest's traffic is the same however many guests there are.
 
-No figure depends on the budget, so the admin can extend a run without asking anybody (see `consent`). The
-disk space includes the history as it is now, and what it can grow by in a year.
+No figure of `Costs` depends on the budget, so the admin can extend a run without asking anybody (see `consent`). The
+disk space includes the history as it is now, and what it can grow by in a year. The statement of a run that ends within
+a month begins with what that run needs.
 """
 
 from __future__ import annotations
@@ -37,9 +38,10 @@ from spikemesh.swarm.crdt.aggregates import (
     compute_yearly_history_bytes,
     estimate_guest_traffic,
 )
-from spikemesh.utils.units import format_bytes, format_duration
+from spikemesh.utils.units import format_bytes, format_duration, format_tokens
 
 DAY_S = 86_400
+GB = 10**9
 
 CONSENT_RATIO = 1.5
 """Decisions may raise a cost to this many times its estimate. With less, almost any change would pause all nodes."""
@@ -77,6 +79,7 @@ class Costs(NamedTuple):
     Attributes:
         gpu_bytes: Its memory on a GPU, or 0 if it uses none.
         first_bytes: The download with which it joins.
+        model_bytes: The part of that which is not the history.
         growth_bytes: The part of `disk_bytes` by which the history may grow. It lasts a public run for a year.
         download_bytes: Its download per day after that.
         upload_bytes: Its upload per day.
@@ -88,6 +91,7 @@ class Costs(NamedTuple):
     memory_bytes: int
     gpu_bytes: int
     first_bytes: int
+    model_bytes: int
     growth_bytes: int
     download_bytes: int
     upload_bytes: int
@@ -103,6 +107,12 @@ class Costs(NamedTuple):
     def monthly_data_bytes(self) -> int:
         """What it downloads of the dataset per month."""
         return DAYS_PER_MONTH * self.data_bytes
+
+    @property
+    def monthly_limit_bytes(self) -> int:
+        """Where a volunteer's node stops, in whole GB. It has room for the admin's changes and for the model."""
+        num_bytes = CONSENT_RATIO * (self.monthly_bytes + self.monthly_data_bytes) + self.model_bytes
+        return GB * math.ceil(num_bytes / GB)
 
     @property
     def first_growth_bytes(self) -> int:
@@ -147,7 +157,7 @@ def estimate_costs(
     disk_bytes += footprint.estimate_restore_bytes(math.inf, config.restore_gb)
     growth_bytes = compute_growth_bytes(roster)
     disk_bytes += history_bytes + growth_bytes
-    backlog_bytes = history_bytes + footprint.estimate_snapshot_bytes() + footprint.estimate_tail_bytes()
+    model_bytes = genesis.init_bytes + footprint.estimate_snapshot_bytes() + footprint.estimate_tail_bytes()
     memory_bytes = FOLLOWER_PROCESS_BYTES + estimate_host_bytes(genesis.num_coordinates)
 
     member_bytes = 0
@@ -174,7 +184,8 @@ def estimate_costs(
         disk_bytes=disk_bytes,
         memory_bytes=memory_bytes,
         gpu_bytes=0 if training is None else training.gpu_bytes,
-        first_bytes=round((1 + PROTOCOL_OVERHEAD) * (genesis.init_bytes + backlog_bytes)),
+        first_bytes=round((1 + PROTOCOL_OVERHEAD) * (model_bytes + history_bytes)),
+        model_bytes=round((1 + PROTOCOL_OVERHEAD) * model_bytes),
         growth_bytes=growth_bytes,
         download_bytes=download_bytes,
         upload_bytes=upload_bytes,
@@ -194,11 +205,15 @@ def _estimate_update_bytes(roster: Roster) -> float:
     return (1 + PROTOCOL_OVERHEAD) * footprint.update_bytes
 
 
-def _compare_with_limit(costs: Costs, config: NodeConfig) -> Iterator[str]:
-    """Yield a line for each need that exceeds the option `monthly-gb`."""
-    limit_bytes = config.monthly_gb * 1e9
-    if not limit_bytes:
+def _compare_with_limit(costs: Costs, config: NodeConfig, *, is_volunteer: bool) -> Iterator[str]:
+    """Yield the node's limit of traffic, or a line for each need that exceeds the option `monthly-gb`."""
+    if config.monthly_gb is None and is_volunteer:
+        yield f"never more than {format_bytes(costs.monthly_limit_bytes)} a month. It then rests until the next"
+    elif config.monthly_gb is None:
+        yield "none, unless you set one with --monthly-gb"
+    if not config.monthly_gb:
         return
+    limit_bytes = config.monthly_gb * GB
     limit = f"your {format_bytes(limit_bytes)} a month"
     if costs.first_bytes > limit_bytes:
         yield f"{limit} may not cover the first download, which then continues in the next month"
@@ -206,6 +221,32 @@ def _compare_with_limit(costs: Costs, config: NodeConfig) -> Iterator[str]:
     if monthly_bytes > limit_bytes:
         duration = format_duration(DAYS_PER_MONTH * DAY_S * limit_bytes / monthly_bytes)
         yield f"{limit} last about {duration}. It then rests until the next month"
+
+
+def _describe_short_run(
+    roster: Roster, config: NodeConfig, training: TrainingUsage | None, costs: Costs, *, is_guest: bool
+) -> Iterator[str]:
+    """If this PC alone would spend the whole budget within a month, yield what it needs until then."""
+    budget_tokens = roster.settings.budget_tokens
+    round_tokens = roster.settings.round_tokens
+    if training is None or budget_tokens is None or round_tokens is None:
+        return
+    duration_s = budget_tokens / training.tokens_per_s
+    if duration_s >= DAYS_PER_MONTH * DAY_S:
+        return
+    num_updates = budget_tokens / round_tokens
+    if roster.genesis.is_public:
+        num_updates = max(1, len(roster.sealers)) * duration_s / compute_round_s(roster)
+    num_updates = math.ceil(num_updates)
+    footprint = read_footprint(roster.genesis, training.state_bytes, is_guest=is_guest)
+    disk_bytes = LOG_BYTES + training.cache_bytes + footprint.estimate_folder_bytes(num_updates, keep_gb=config.keep_gb)
+    disk_bytes += footprint.estimate_restore_bytes(num_updates, config.restore_gb)
+    traffic_bytes = costs.model_bytes + (costs.download_bytes + costs.upload_bytes) * duration_s / DAY_S
+    yield (
+        f"this run is short: your PC alone would train its {format_tokens(budget_tokens)} tokens in about "
+        f"{format_duration(duration_s)},"
+    )
+    yield f"with about {format_bytes(disk_bytes)} of disk space and {format_bytes(traffic_bytes)} of traffic"
 
 
 def describe_usage(
@@ -248,8 +289,10 @@ def describe_usage(
         monthly += f", and {format_bytes(costs.monthly_data_bytes)} for the dataset"
 
     owner = "organizer" if roster.genesis.is_public else "admin"
+    short_run = [*_describe_short_run(roster, config, training, costs, is_guest=is_guest)]
     lines = [
-        "spikemesh will use:",
+        *short_run,
+        f"if the {owner} extends it, spikemesh will use:" if short_run else "spikemesh will use:",
         f"  disk     up to {format_bytes(costs.disk_bytes)} in {folder},",
         f"           until the run's history has grown by {format_bytes(costs.growth_bytes)}. It then asks you",
         f"  memory   {memory}",
@@ -257,8 +300,12 @@ def describe_usage(
         f"  traffic  up to {format_bytes(costs.first_bytes)} for the model and its history,",
         *(f"           {line}" for line in traffic),
         f"  a month  {monthly}",
-        *(f"  limit    {line}" for line in _compare_with_limit(costs, config)),
+        *(f"  limit    {line}" for line in _compare_with_limit(costs, config, is_volunteer=roster.genesis.is_public)),
+        "  router   it asks your router to forward one UDP port to it (UPnP, NAT-PMP or PCP), and works without that",
         f"the {owner}'s changes can raise disk and traffic to {CONSENT_RATIO:g} times that. For more, you are asked",
         "to use less, see keep-gb, restore-gb, micro-batch, max-mbit and monthly-gb in `spikemesh config --help`",
     ]
-    return Notice.info(Code.USAGE_ESTIMATED, lines, answer_bytes=answer_bytes, **costs._asdict())
+    limit_bytes = costs.monthly_limit_bytes if roster.genesis.is_public else 0
+    return Notice.info(
+        Code.USAGE_ESTIMATED, lines, answer_bytes=answer_bytes, monthly_limit_bytes=limit_bytes, **costs._asdict()
+    )

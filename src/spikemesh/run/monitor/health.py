@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from spikemesh.errors import advise_upgrade
 from spikemesh.notices import Code, Notice
+from spikemesh.run.config.link import advise_higher_limit
 from spikemesh.run.monitor.divergence import find_divergence
 from spikemesh.run.monitor.statistics import NodeStatistics, SealerContact, UnmetDecision
 from spikemesh.run.pause import PUBLIC_BAN_HINT
@@ -197,7 +198,7 @@ def _iter_live_problems(stats: NodeStatistics) -> Iterator[Notice]:
             f"this node has used {format_bytes(stats.month_bytes)} of its {format_bytes(stats.monthly_limit_bytes)} of "
             "traffic for this month. At that limit it goes offline until the next month, and the run stalls unless it "
             f"has another {stats.sealer_title.noun}",
-            hint="To raise the limit, run `spikemesh config FOLDER --set monthly-gb=N`.",
+            hint=advise_higher_limit(stats.monthly_limit_bytes),
         )
     if stats.role in ("banned", "revoked"):
         cause = "banned this node" if stats.role == "banned" else "revoked this node's invite"

@@ -34,10 +34,14 @@ def list_prompts(folder: RunFolder, site: SiteConfig, roster: Roster) -> tuple[s
     """Return the prompts that the page shows. A model can repeat its data, so a private dataset has none by default."""
     has_sample = site.has_sample
     if has_sample is None:
-        datasets = (read_run_dataset(roster.genesis), read_run_dataset(roster.genesis, roster.settings))
-        # A dataset is public if a stranger needs neither text of their own nor a permission to read it.
-        has_sample = not any(list_guest_options(dataset, folder.read_config()) for dataset in datasets)
+        has_sample = has_public_data(folder, roster)
     return site.prompts if has_sample else ()
+
+
+def has_public_data(folder: RunFolder, roster: Roster) -> bool:
+    """Return whether a stranger needs neither text of their own nor a permission to read the run's datasets."""
+    datasets = (read_run_dataset(roster.genesis), read_run_dataset(roster.genesis, roster.settings))
+    return not any(list_guest_options(dataset, folder.read_config()) for dataset in datasets)
 
 
 def describe_samples(folder: RunFolder, site: SiteConfig, records: RecordSet) -> list[State]:

@@ -15,9 +15,10 @@ import msgspec
 from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.merged_weights import read_merged_weights
+from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.monitor.model_sample import MAX_PARAMETERS, ModelSample
 from spikemesh.ui.dashboard.page import render_page
+from spikemesh.ui.dashboard.public_samples import has_public_data
 from spikemesh.ui.dashboard.state import LoggedEvent, StateReader, clean_sample
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import check_writable
@@ -67,7 +68,7 @@ SHAREABLE_EVENTS = frozenset(
 """The events whose messages contain no path, URL or network address."""
 
 
-def write_report(folder: str | Path, out: str | Path, *, with_sample: bool = True) -> None:
+def write_report(folder: str | Path, out: str | Path, *, with_sample: bool | None = None) -> None:
     """Write the dashboard of the node in `folder` to the HTML file `out`, whether or not the node is running.
 
     The file needs no server and no internet access. It is meant to be shared, so it has no ticket, path, URL or network
@@ -76,7 +77,8 @@ def write_report(folder: str | Path, out: str | Path, *, with_sample: bool = Tru
     Args:
         folder: The node's folder.
         out: The file to write. An existing file is replaced.
-        with_sample: Whether to include text from the model, which may repeat its training data.
+        with_sample: Whether to include text from the model, which may repeat its training data. By default, that is
+            included only if the dataset is public, and this node has none of its own.
 
     Raises:
         TicketError: If `folder` does not hold a run.
@@ -84,6 +86,8 @@ def write_report(folder: str | Path, out: str | Path, *, with_sample: bool = Tru
     """
     run = RunFolder.open_existing(Path(folder))
     check_writable(Path(out))
+    if with_sample is None:
+        with_sample = not run.read_config().data and has_public_data(run, read_records(run.path).roster)
     state = StateReader(run.path).read()
     node = state["node"]
     warnings = tuple(map(_drop_hint, node.warnings))

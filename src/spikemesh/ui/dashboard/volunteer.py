@@ -109,6 +109,10 @@ PAUSES = {
     ),
     Code.GPU_LOST: Activity("Your PC is waiting for its graphics card, which has stopped responding.", BY_ITSELF),
     Code.PAUSED_FOR_DATA: Activity("Your PC is waiting for the text that the model learns from.", BY_ITSELF),
+    Code.PAUSED_FOR_HARM: Activity(
+        "Your PC is not training, because something has gone wrong with the model, which the organizer must repair.",
+        BY_ITSELF,
+    ),
     Code.PAUSED_BUDGET_FULL: Activity(
         "Your PC is waiting for the organizer's computer, because the disk space that it may use is full.", BY_ITSELF
     ),

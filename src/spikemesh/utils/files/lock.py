@@ -2,7 +2,7 @@
 
 A node holds `folder_lock` while it runs, and other commands test that with `is_locked`. `mark_in_use` and `is_unused`
 tell a temporary file that is being written from one that a crash left. `find_unsafe_filesystem` detects the file
-systems on which other machines may not see these locks.
+systems on which other machines may not see these locks. There, the lock's file also names its holder's machine.
 
 Locks are exclusive unless they say `shared`. The only way to test a lock is to take it for a moment.
 """
@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,6 +25,8 @@ LOCKING_UNSUPPORTED = frozenset((errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP))
 
 PROBE_WAITS_S = (0.001, 0.01, 0.05)
 """The pauses between attempts to lock a folder, in case the holder is only a *probe* by `is_locked`."""
+
+MAX_HOST_BYTES = 256
 
 LOCAL_LOCK_OPTIONS = {
     "nfs": frozenset(("nolock", "local_lock=flock", "local_lock=all")),
@@ -47,7 +50,8 @@ def folder_lock(folder: Path) -> Iterator[None]:
     """Hold an exclusive lock on `<folder>/lock`. A second attempt to lock it fails, even within this process.
 
     The kernel releases the lock when the process ends, so a crash leaves no stale lock. On a network file system, the
-    lock also keeps out other machines, except on the file systems that `find_unsafe_filesystem` detects.
+    lock also keeps out other machines. On those that `find_unsafe_filesystem` detects, a crash keeps them out too,
+    until this machine uses the folder again or the user deletes the file.
 
     Raises:
         StoreBusy: The folder is already locked.
@@ -71,9 +75,31 @@ def folder_lock(folder: Path) -> Iterator[None]:
             raise StoreBusy(
                 f"Another spikemesh process is using {folder}. Wait for it or stop it, or choose another folder."
             )
-        yield
+        with _claim_for_host(fd, path) if find_unsafe_filesystem(folder) else contextlib.nullcontext():
+            yield
     finally:
         _release(fd)
+
+
+@contextlib.contextmanager
+def _claim_for_host(fd: int, path: Path) -> Iterator[None]:
+    """Keep this machine's name in the locked file during the block. Raise `StoreBusy` if it has another name."""
+    host = socket.gethostname().encode()
+    with os_errors("locking", path):
+        holder = os.read(fd, MAX_HOST_BYTES)
+        if holder and holder != host:
+            raise StoreBusy(
+                f"The machine {holder.decode(errors='replace')!r} is using {path.parent}, or has crashed while it did.",
+                hint=f"Stop spikemesh there. If it no longer runs, delete {path}.",
+            )
+        if not holder:
+            os.write(fd, host)
+            os.fsync(fd)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(OSError):
+            os.ftruncate(fd, 0)
 
 
 def _lock_despite_probes(fd: int) -> bool:

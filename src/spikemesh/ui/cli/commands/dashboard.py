@@ -35,7 +35,9 @@ def dashboard(
     report: Annotated[
         Path | None, _report_option(metavar="FILE", help="Save the page as this HTML file instead of serving it.")
     ] = None,
-    sample: Annotated[bool, _report_option(help="Include text from the model, which may repeat its dataset.")] = True,
+    sample: Annotated[
+        bool | None, _report_option(help="Include text from the model. The default is yes if the dataset is public.")
+    ] = None,
     force: Annotated[bool, _report_option("--force", help="Overwrite the file if it exists.")] = False,
 ) -> None:
     """Show a node live in a web page, or save that page.
