@@ -50,6 +50,7 @@ class Code(StrEnum):
     NODE_RETURNED = auto()
     NODE_STOPPED = auto()
     LIMITS_ACTIVE = auto()
+    NAME_ALTERED = auto()
     TIME_LIMIT_REACHED = auto()
     REST_ENDED = auto()
     TRAINING_DISABLED = auto()

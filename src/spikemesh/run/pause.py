@@ -19,11 +19,12 @@ import msgspec
 from msgspec import Meta
 
 from spikemesh.notices import Code, Notice
-from spikemesh.run.config.parsing import MAX_DURATION_S, find_next_start, format_timestamp, parse_hours
+from spikemesh.run.config.parsing import MAX_DURATION_S, find_next_start, format_timestamp
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.system.files import read_file, remove_file
 from spikemesh.utils.system.power import is_on_battery
+from spikemesh.utils.typed_values import parse_hours
 from spikemesh.utils.units import quote_path
 
 if TYPE_CHECKING:

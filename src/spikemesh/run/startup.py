@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING
 from spikemesh.errors import PeerUnreachable, TicketError
 from spikemesh.notices import Code, Notice
 from spikemesh.run.admin.applicants import format_key_code
+from spikemesh.run.admin.credits import clean_name, is_name_altered
 from spikemesh.run.config.limits import LiveConfig
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.costs.traffic import TrafficMeter
@@ -306,8 +307,14 @@ def _announce(session: NodeSession) -> None:
         lines.append(f"relay  {relay}")
     node.events.emit(Notice.info(Code.NODE_STARTED, lines, run=run_id, node=node.id.hex(), relay=relay))
 
-    # The limits are saved options, which the user may have set long ago.
     config = session.config
+    if node.ledger.genesis.is_public and is_name_altered(config.name):
+        listed = clean_name(config.name)
+        text = f"the run's page keeps only the letters and digits of a short name, so it shows yours as {listed!r}"
+        hint = "To choose another, start the node with --name."
+        node.events.emit(Notice.warning(Code.NAME_ALTERED, text, hint=hint, listed=listed))
+
+    # The limits are saved options, which the user may have set long ago.
     limits = []
     if config.train and config.hours:
         limits.append(f"trains only during the hours {config.hours}")

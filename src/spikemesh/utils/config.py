@@ -13,6 +13,7 @@ from typing import Any, Self
 import msgspec
 
 from spikemesh.errors import InvalidData, UnsupportedFormat, advise_upgrade
+from spikemesh.utils.typed_values import read_value
 
 
 class BaseConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,6 +52,18 @@ class BaseConfig(msgspec.Struct, frozen=True, kw_only=True):
             return cls(**values)
         except ValueError as error:
             raise InvalidData(str(error)) from error
+
+    @classmethod
+    def from_typed(cls, values: Mapping[str, object]) -> Self:
+        """Like `from_dict`, for values as a user has typed them, such as `2e6` for an int or `AdamW` for `adamw`."""
+        converted = dict(values)
+        for field in msgspec.structs.fields(cls):
+            if field.name in values:
+                try:
+                    converted[field.name] = read_value(field.name, values[field.name], field.type)
+                except ValueError as error:
+                    raise InvalidData(f"{field.name} = {reprlib.repr(values[field.name])}: {error}") from error
+        return cls.from_dict(converted)
 
     @classmethod
     def from_run(cls, values: Mapping[str, object]) -> Self:

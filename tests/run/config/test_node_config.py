@@ -76,7 +76,7 @@ def test_config_round_trip(tmp_path_factory: pytest.TempPathFactory, options: di
         ('bucket = "s3://name/x?token=secret"', "bucket: Expected `array`"),
         ('relay = "https://name:secret@relay.example.org"', "relay: expected a relay"),
         ("keep-gb = nan", "keep-gb = nan"),
-        ("version = 2", "too old"),
+        ("version = 3", "too old"),
         ("data = /home", "line 1"),
         ("\udcff\0", "line 1"),
     ],

@@ -7,33 +7,32 @@ from datetime import datetime
 import pytest
 
 from spikemesh.run.config.parsing import (
-    MINUTES_PER_DAY,
     find_next_start,
     format_timestamp,
     parse_duration,
-    parse_hours,
     parse_tokens,
 )
 from spikemesh.utils.addresses import check_relay
+from spikemesh.utils.typed_values import MINUTES_PER_DAY, parse_hours
 from spikemesh.utils.units import format_tokens
 
 HOUR_S = 3600.0
 MIDNIGHT_S = datetime(2021, 1, 21).timestamp()  # In local time.
 
 
-@pytest.mark.parametrize(("text", "seconds"), [("2h", 7200), ("90m", 5400), ("1h30m", 5400), ("3d", 259_200)])
+@pytest.mark.parametrize(("text", "seconds"), [("2h", 7200), ("90m", 5400), ("1h30m", 5400), ("3d", 259_200), ("1,5 Hours", 5400), ("1 h 30 min", 5400)])
 def test_parse_duration(text: str, seconds: float) -> None:
     assert parse_duration(text) == seconds
 
 
-@pytest.mark.parametrize("text", ["", "2", "h", "2 h", "-2h", "0m", "2x", "367d", "9" * 30 + "h", "٣h", "2h\n"])
+@pytest.mark.parametrize("text", ["", "2", "h", "30s", "-2h", "0m", "2x", "367d", "9" * 30 + "h", "٣h", "1h30"])
 def test_parse_duration_rejects_invalid_text(text: str) -> None:
     with pytest.raises(ValueError, match="such as 2h, 90m or 1h30m"):
         parse_duration(text)
 
 
 @pytest.mark.parametrize(
-    "text", ["", "7", "7-7", "24-7", "7-25", "7-24:01", "22-7,", "22:60-7", "-1-7", "a-b", "22-7\n"]
+    "text", ["", "7", "7-7", "24-7", "7-25", "7-24:01", "22-7,", "22:60-7", "-1-7", "a-b", "13pm-7"]
 )
 def test_parse_hours_rejects_invalid_text(text: str) -> None:
     with pytest.raises(ValueError, match="such as 22-7 or 12:30-13"):
@@ -105,7 +104,7 @@ def test_tokens_are_parsed_exactly_and_as_they_are_shown(value: float | str, num
     assert parse_tokens(value) == parse_tokens(format_tokens(num_tokens)) == num_tokens
 
 
-@pytest.mark.parametrize("value", ["", "0", "-1", "1.5", "B", "10GB", "1,5M", "nan", "inf", "1001T", "9" * 30, True])
+@pytest.mark.parametrize("value", ["", "0", "-1", "1.5", "B", "10GB", "1,5,0M", "nan", "inf", "1001T", "9" * 30, True])
 def test_invalid_numbers_of_tokens_are_refused(value: str) -> None:
     with pytest.raises(ValueError, match="number of tokens"):
         parse_tokens(value)

@@ -81,7 +81,7 @@ def test_only_the_pages_own_request_with_the_secret_changes_anything(dashboard: 
     assert dashboard.is_unchanged
 
     valid["origin"] = url.rstrip("/")
-    assert [post(url + path, body, valid)[0] for path, body in CHANGES.items()] == [204, 204, 200]
+    assert [post(url + path, body, valid)[0] for path, body in CHANGES.items()] == [204, 200, 200]
     assert dashboard.folder.read_pause() is not None and dashboard.folder.read_config().max_load == 50
 
 
@@ -108,7 +108,8 @@ def test_only_valid_limits_can_be_set(dashboard: Dashboard) -> None:
         {"data": str(dashboard.folder.path)},
         {"max-load": 50, "allow-private-addresses": True},
         {"max-load": 0},
-        {"max-load": "50"},
+        {"max-load": "half"},
+        {"hours": "9-5"},
         {"hours": "tonight"},
         {"monthly-gb": -1},
         [],

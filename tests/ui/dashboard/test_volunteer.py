@@ -119,12 +119,17 @@ def test_guest_controls_its_node_from_the_page_that_opens(page: Page, tmp_path: 
 
             page.get_by_label("Traffic per month").fill("1")
             page.keyboard.press("Enter")
-            expect(page.locator("#limits-note")).to_contain_text("Not changed. Enter a number of at least 20")
+            expect(page.locator("#limits-note")).to_contain_text("Not changed")
+            page.get_by_label("Train only in these hours").fill("12:30PM - 12am")
+            page.keyboard.press("Enter")
+            expect(page.get_by_label("Train only in these hours")).to_have_value("12:30-0")
+            expect(page.locator("#limits-note")).to_contain_text("Not changed")  # The traffic's field is still wrong.
+            page.get_by_label("Train only in these hours").fill("always")
             page.get_by_label("Traffic per month").fill("1,000 GB")
             page.keyboard.press("Enter")
             hang.wait_until(lambda: guest.read_config().monthly_gb == 1000, guest.read_config)
-            hours = page.evaluate("['10 pm to 7 a.m.', '12:30PM - 12am', 'always'].map(normalizeHours)")
-            assert hours == ["22-7", "12:30-0", ""]
+            expect(page.locator("#limits-note")).to_contain_text("Saved")
+            assert guest.read_config().hours == ""
 
             page.get_by_role("slider").fill("100")
             hang.wait_until(lambda: guest.read_config().max_load == 100, guest.read_config)

@@ -193,8 +193,8 @@ def build_preset(
         section, _, name = key.partition(".")
         sections[section][name] = value
     try:
-        family = family_class(family_class.Config.from_dict(sections["model"]), model_files)
-        return Preset(family, TrainConfig.from_dict(sections["train"]), OuterConfig.from_dict(sections["outer"]))
+        family = family_class(family_class.Config.from_typed(sections["model"]), model_files)
+        return Preset(family, TrainConfig.from_typed(sections["train"]), OuterConfig.from_typed(sections["outer"]))
     except InvalidData as error:
         raise ValueError(str(error)) from error
 

@@ -95,6 +95,11 @@ def select_credited(members: Iterable[Member]) -> tuple[list[CreditedWorker], in
     return credited, len(workers) - len(credited)
 
 
+def is_name_altered(name: str) -> bool:
+    """Return whether `clean_name` changes more than the spaces, so that the name's owner should be told."""
+    return clean_name(name) != "_".join(unicodedata.normalize("NFKC", name).split())
+
+
 def clean_name(name: str) -> str:
     """Turn a name into one short word, which cannot be markup, a URL or a command with arguments.
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
+
+from spikemesh.utils.typed_values import MEGABITS, parse_number
 
 MIN_LINK_MBIT = 0.1
 MAX_LINK_MBIT = 1e6
@@ -38,9 +41,11 @@ FAST_LINK = Link(1000, 1000)
 
 def parse_link(text: str) -> Link:
     """Parse "DOWN/UP", or raise `ValueError`."""
-    download, _, upload = text.partition("/")
     try:
-        link = Link(float(download), float(upload))
+        download, upload = re.split("/(?![sS])", text)
+        if not re.search("[a-z]", download.lower().replace("e", "")):  # "1/1 Gbit/s" has one unit for both.
+            download += re.sub(r"^.*[0-9]", "", upload)
+        link = Link(float(parse_number(download, MEGABITS)), float(parse_number(upload, MEGABITS)))
     except ValueError:
         raise ValueError(f"expected the download and upload speeds in Mbit/s, such as {HOME_LINK}") from None
     if not all(MIN_LINK_MBIT <= mbit <= MAX_LINK_MBIT for mbit in (link.download_mbit, link.upload_mbit)):

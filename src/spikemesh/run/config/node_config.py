@@ -13,7 +13,7 @@ import re
 import tomllib
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Annotated, Any, get_args
+from typing import Annotated, Any, Literal, get_args
 from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
@@ -29,7 +29,6 @@ from spikemesh.run.config.parsing import (
     normalize_bucket_url,
     normalize_bucket_urls,
     parse_duration,
-    parse_hours,
 )
 from spikemesh.swarm.clock import NICENESS
 from spikemesh.swarm.transport.rate_limit import check_max_mbit
@@ -39,9 +38,10 @@ from spikemesh.utils.files.hub import REPO_ID, format_location, is_remote_datase
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.text import decode_text, to_utf8
 from spikemesh.utils.system.files import read_file
+from spikemesh.utils.typed_values import format_hours, parse_hours, read_value
 from spikemesh.utils.units import quote_path
 
-VERSION = 1
+VERSION = 2
 FILE_NAME = "config.toml"
 HEADER = """\
 # Saved options of this node. They apply at every start until you change them.
@@ -76,7 +76,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     train: Annotated[bool, Meta(description="false: only store and forward the updates of others")] = True
     threads: Annotated[int, Meta(description="CPU threads for training; 0 lets torch decide", ge=0)] = 0
     device: Annotated[str, Meta(description="auto, cpu, cuda, cuda:N, xpu or mps")] = "auto"
-    precision: Annotated[str, Meta(description="auto, fp32, bf16 or fp16", pattern="^(auto|fp32|bf16|fp16)$")] = "auto"
+    precision: Annotated[Literal["auto", "fp32", "bf16", "fp16"], Meta(description="auto, fp32, bf16 or fp16")] = "auto"
     micro_batch: Annotated[int, Meta(description="sequences per forward pass; 0: as many as fit", ge=0, le=1 << 16)] = 0
     hours: Annotated[str, Meta(description="local hours to train in, such as 22-7; default: always")] = ""
     max_load: Annotated[int, Meta(description="percentage of the time in which it trains", ge=10, le=100)] = 100
@@ -191,7 +191,6 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
     "own-hub-dataset": _check_repo_id,
     "seed": check_seed,
     "device": check_device_name,
-    "hours": parse_hours,
     "for": parse_duration,
     "bind": check_bind,
     "bucket": _check_buckets,
@@ -205,24 +204,43 @@ _VALIDATORS: Mapping[str, Callable[[Any], object]] = {
 """Checks that go beyond an option's type. They are skipped for its default value."""
 
 
-def check_option(name: str, value: object) -> None:
-    """Raise `ValueError` unless `value` is valid for the option with this name in `config.toml`."""
-    converted = msgspec.convert(value, _FIELDS[name].type)
+_WORDS: Mapping[str, Mapping[str, object]] = {
+    "hours": {"always": "", "": ""},
+    "max-mbit": dict.fromkeys(("no limit", "none", "unlimited"), 0.0),
+    "monthly-gb": dict.fromkeys(("no limit", "none", "unlimited"), 0.0) | {"": None},
+    "device": {name: name for name in ("auto", "cpu", "cuda", "xpu", "mps")},
+}
+"""The words that people type for a value of these options, in lowercase."""
+
+
+def check_option(name: str, value: object) -> object:
+    """Return the value of the option with this name in `config.toml`, given what the user has typed for it.
+
+    Raises:
+        ValueError: If the value is invalid.
+    """
+    if isinstance(value, str):
+        value = _WORDS.get(name, {}).get(value.strip().lower(), value)
+    converted = msgspec.convert(read_value(name, value, _FIELDS[name].type), _FIELDS[name].type)
+    if name == "hours" and converted:
+        return format_hours(parse_hours(converted))  # The user then sees how they were read.
     if name in _VALIDATORS and converted != _DEFAULTS[name]:
         _VALIDATORS[name](converted)
+    return converted
 
 
 def _validate_options(options: Mapping[str, object]) -> dict[str, Any]:
+    values = {}
     for name, value in options.items():
         if name not in _FIELDS:
             raise ValueError(f"unknown option {name!r}; expected one of {', '.join(_FIELDS)}")
         try:
-            check_option(name, value)
+            values[name] = check_option(name, value)
         except ValueError as error:
             may_hold_secret = name in ("bucket", "relay") and any(mark in str(value) for mark in "@?")
             entry = name if may_hold_secret else f"{name} = {value!r:.80}"
             raise ValueError(f"{entry}: {error}") from error
-    return dict(options)
+    return values
 
 
 def is_option(name: str) -> bool:
@@ -252,10 +270,7 @@ def parse_options(assignments: Iterable[str]) -> dict[str, Any]:
         elif name == "bucket":
             options[name] = (*options.get(name, ()), normalize_bucket_url(text))
         else:
-            try:
-                options[name] = msgspec.convert(text, _FIELDS[name].type, strict=False)
-            except msgspec.ValidationError as error:
-                raise ValueError(f"{name} = {text!r:.80}: {error}") from error
+            options[name] = text
     return _validate_options(options)
 
 
@@ -325,12 +340,28 @@ def read_node_config(folder: Path, is_needed: Callable[[str], bool] = lambda nam
         version = options.pop("version", VERSION)
         if not isinstance(version, int):
             raise ValueError(f"expected version = {VERSION}, got {version!r:.80}")
+        if version == 1:
+            options = _migrate_from_version_1(options)
+            version = VERSION
         check_format(path, version, VERSION, StoreError)
         return NodeConfig().with_options(options)
     except (ValueError, RecursionError, TransportError) as error:  # The last is for a bucket of an unknown kind.
         problem = "it is nested too deeply" if isinstance(error, RecursionError) else error
         hint = f"Correct that line, or reset the option with `spikemesh config {quote_path(folder)} --unset NAME`."
         raise StoreError(f"{path} is invalid: {problem}", hint=hint) from error
+
+
+def _migrate_from_version_1(options: dict[str, Any]) -> dict[str, Any]:
+    """Keep the meaning of hours such as "9-5", which always were on a clock of 24 hours."""
+    hours = options.get("hours")
+    if not isinstance(hours, str) or not re.fullmatch("[0-9:,-]+", hours):
+        return options
+
+    def add_half(time: re.Match[str]) -> str:
+        hour = int(time[1])
+        return time[0] + ("am" if 1 <= hour < 12 else "pm" if hour == 12 else "")
+
+    return options | {"hours": re.sub("([0-9]{1,2})(:[0-9]{2})?", add_half, hours)}
 
 
 def write_node_config(folder: Path, config: NodeConfig) -> None:

@@ -13,12 +13,12 @@ import os
 import re
 import time
 from collections.abc import Sequence
-from decimal import Decimal
 from numbers import Integral
 from pathlib import Path
 
 from spikemesh.errors import DataError, TicketError, check_is_list
 from spikemesh.utils.system.paths import is_same_file
+from spikemesh.utils.typed_values import MINUTES_PER_DAY, TOKENS, Hours, parse_number, parse_seconds
 from spikemesh.utils.units import format_tokens
 
 MAX_QUOTED_CHARS = 200
@@ -26,16 +26,10 @@ MAX_QUOTED_CHARS = 200
 
 MAX_SEED = (1 << 64) - 1
 
-SECONDS_PER_UNIT = {"d": 86_400, "h": 3600, "m": 60}
+MIN_DURATION_S = 60
 MAX_DURATION_S = 366 * 86_400
-MINUTES_PER_DAY = 24 * 60
 
 _MISTYPED_URL = re.compile(r"[A-Za-z][A-Za-z0-9+]+(:|;?//)")  # One letter is a drive on Windows.
-_DURATION_PART = re.compile(r"([0-9]{1,9})([dhm])")
-_HOUR_RANGE = re.compile(r"([0-9]{1,2})(?::([0-5][0-9]))?-([0-9]{1,2})(?::([0-5][0-9]))?")
-
-Hours = Sequence[tuple[int, int]]
-"""Daily (start, end) ranges in minutes since midnight. A range with end < start runs past midnight."""
 
 
 def find_folder(run: str | Path) -> Path | None:
@@ -153,11 +147,10 @@ def parse_tokens(value: int | float | str) -> int:
     # `crdt` imports numpy, which `spikemesh status` does without.
     from spikemesh.swarm.crdt.records import MAX_BUDGET_TOKENS
 
-    match = re.fullmatch(r"([0-9]{1,20}(?:\.[0-9]{1,20})?(?:e\+?[0-9]{1,2})?)([kmbt]?)", str(value).strip().lower())
-    if match is None:
-        raise ValueError(f"expected a number of tokens such as 500k, 10M, 25B or 1.5T, got {value!r:.60}")
-    factors = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "t": 10**12}
-    num_tokens = Decimal(match[1]) * factors[match[2]]
+    try:
+        num_tokens = parse_number(str(value), TOKENS)
+    except ValueError:
+        raise ValueError(f"expected a number of tokens such as {TOKENS.examples}, got {value!r:.60}") from None
     if not 1 <= num_tokens <= MAX_BUDGET_TOKENS or num_tokens != int(num_tokens):
         raise ValueError(f"expected a whole number of tokens from 1 to {format_tokens(MAX_BUDGET_TOKENS)}, got {value}")
     return int(num_tokens)
@@ -165,31 +158,10 @@ def parse_tokens(value: int | float | str) -> int:
 
 def parse_duration(text: str) -> float:
     """Parse a duration such as `1h30m` into seconds."""
-    parts = _DURATION_PART.findall(text)
-    duration_s = sum(int(number) * SECONDS_PER_UNIT[unit] for number, unit in parts)
-    if "".join(map("".join, parts)) != text or not 0 < duration_s <= MAX_DURATION_S:
-        raise ValueError(f"expected a duration such as 2h, 90m or 1h30m, from 1 minute to 366 days, got {text!r:.80}")
-    return float(duration_s)
-
-
-def parse_hours(text: str) -> Hours:
-    """Parse daily hours into minute ranges: `22-7,12:30-13` gives `((1320, 420), (750, 780))`."""
-    hours = []
-    for part in text.split(","):
-        match = _HOUR_RANGE.fullmatch(part)
-        start = 0 if match is None else _to_minutes(match[1], match[2])
-        end = 0 if match is None else _to_minutes(match[3], match[4])
-        if start == end or start >= MINUTES_PER_DAY or end > MINUTES_PER_DAY:
-            raise ValueError(
-                "expected hours of the day such as 22-7 or 12:30-13 (separate several ranges with commas; the start "
-                f"and end of a range must differ), got {text!r:.80}"
-            )
-        hours.append((start, end))
-    return tuple(hours)
-
-
-def _to_minutes(hour: str, minute: str | None) -> int:
-    return 60 * int(hour) + int(minute or 0)
+    with contextlib.suppress(ValueError):
+        if MIN_DURATION_S <= (duration_s := parse_seconds(text)) <= MAX_DURATION_S:
+            return duration_s
+    raise ValueError(f"expected a duration such as 2h, 90m or 1h30m, from 1 minute to 366 days, got {text!r:.80}")
 
 
 def find_next_start(hours: Hours, now_s: float) -> str | None:

@@ -7,6 +7,7 @@ Subcommands are registered with the class `Subcommand`, which makes the checks t
 from __future__ import annotations
 
 import contextlib
+import copy
 import errno
 import math
 import os
@@ -24,9 +25,13 @@ from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.files.hub import is_remote_dataset
 from spikemesh.utils.files.hub_models import is_hub_model
 from spikemesh.utils.system.terminal import expand_argument
+from spikemesh.utils.typed_values import read_value
 
 PATH_TYPES = ("path", "file", "directory")
 """Click's names for the parameter types that hold a path."""
+
+NUMBER_TYPES = {"int": int, "integer": int, "float": float}
+"""The first word of Click's names for the parameter types that hold a number."""
 
 DATASET_METAVAR = "DATASET"
 """Marks a parameter that holds a path or a remote dataset. It is a string, because `Path` would alter a URL."""
@@ -54,6 +59,11 @@ class Subcommand(TyperCommand):
 
     It rejects non-finite numbers, invalid UTF-8, empty or unreadable paths, and named pipes, sockets and devices.
     """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        for parameter in self.params:
+            _accept_typed_values(parameter)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Show a required argument as `RUN` in the usage line, where Typer would print `{RUN}`."""
@@ -121,6 +131,26 @@ class Subcommand(TyperCommand):
             for value in _as_sequence(raw_values.get(parameter.name or "")):
                 paths[value] = parameter
         return paths
+
+
+def _accept_typed_values(parameter: Any) -> None:
+    """Have a parameter read numbers and choices as `config.toml` and presets do. Click still checks their bounds."""
+    strict_type = parameter.type
+    if strict_type.name == "choice":
+        strict_type.case_sensitive = False
+    kind = NUMBER_TYPES.get(strict_type.name.partition(" ")[0])
+    if kind is None:
+        return
+
+    def convert(value: object, param: Any, ctx: Any) -> Any:
+        try:
+            number = read_value(parameter.opts[0], value, kind)
+        except ValueError as error:
+            raise typer.BadParameter(f"{error}, got {escape_name(str(value))!r:.80}", ctx=ctx, param=param) from error
+        return strict_type.convert(number, param, ctx)
+
+    parameter.type = copy.copy(strict_type)  # Click shares one object between all plain numbers.
+    parameter.type.convert = convert
 
 
 def takes_path(parameter: Any) -> bool:

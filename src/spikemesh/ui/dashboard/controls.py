@@ -21,7 +21,7 @@ from starlette.routing import Route
 from spikemesh.errors import SpikemeshError
 from spikemesh.models.answering import answer_prompts
 from spikemesh.models.model_functions import LANGUAGE_MODEL
-from spikemesh.run.config.limits import LIMITS
+from spikemesh.run.config.limits import LIMITS, select_limits
 from spikemesh.run.config.node_config import check_option
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
@@ -65,13 +65,13 @@ def list_control_routes(folder: Path) -> list[Route]:
         return Response(status_code=204)
 
     def set_limits(body: bytes) -> Response:
-        limits = msgspec.json.decode(body, type=dict[str, Any])
-        for name, value in limits.items():
-            if name not in LIMITS:  # Other options name paths and addresses.
-                raise ValueError(f"expected only {', '.join(LIMITS)}")
-            check_option(name, value)
-        run.write_config(run.read_config().with_options(limits))
-        return Response(status_code=204)
+        """Save limits as they were typed, and answer with all limits as they were read."""
+        typed = msgspec.json.decode(body, type=dict[str, Any])
+        if not typed.keys() <= set(LIMITS):  # Other options name paths and addresses.
+            raise ValueError(f"expected only {', '.join(LIMITS)}")
+        config = run.read_config().with_options({name: check_option(name, value) for name, value in typed.items()})
+        run.write_config(config)
+        return JSONResponse(select_limits(config))
 
     def list_applications(body: bytes) -> Response:
         request = msgspec.json.decode(body, type=ApplicationsRequest)

@@ -235,7 +235,8 @@ function findWorkers(workers, text) {
     const isCut = [...name].length >= ranking.max_name_chars;
     return query === simplify(name) || query.startsWith(key) || (isCut && query.startsWith(simplify(name) || key));
   };
-  const isPartial = (worker) => !isExact(worker) && simplify(worker.name).includes(query);
+  const words = text.split(/\s+/).map(simplify);
+  const isPartial = (worker) => !isExact(worker) && words.every((word) => simplify(worker.name).includes(word));
   return [...workers.filter(isExact), ...workers.filter(isPartial)];
 }
 

@@ -4,10 +4,6 @@ const SECRET_KEY = "spikemesh-secret";
 const SECRET_HEADER = "x-spikemesh-secret";
 const LIMITS = ["max-load", "hours", "yield-gpu", "only-idle", "monthly-gb"];
 
-const LIMIT_ERRORS = {
-  hours: "Enter the hours like 10pm-7am or 22-7, or nothing for always.",
-  "monthly-gb": "Enter a number of at least 20, or nothing for no limit.",
-};
 // A server with a token has no controls.
 const IS_READ_ONLY = new URLSearchParams(location.search).has("token");
 
@@ -17,6 +13,7 @@ const controls = {
   isConnected: false,
   isPaused: false,
   savedLimits: {},
+  refusals: {}, // For each field that shows a value which was not saved, the reason.
   lastRequest: Promise.resolve(),
   numPending: 0,
   writing: null, // While the model writes, this can abort it.
@@ -75,7 +72,7 @@ function showNewContact() {
   controls.isConnected = true;
   showNote("control-error", "", "error");
   showNote("answer-note", "");
-  showNote("limits-note", "A change applies as soon as you press Enter or leave its field.");
+  showLimitsNote("A change applies as soon as you press Enter or leave its field.");
   showLock();
   if (!IS_READ_ONLY) unlock();
 }
@@ -122,38 +119,39 @@ async function togglePause({ detail: numClicks }) {
   }
 }
 
-/** Turn hours as people write them, such as "10 pm to 7 am", into the node's format, such as "22-7". */
-function normalizeHours(text) {
-  const compact = text.toLowerCase().replace(/always|[\s.]/g, "").replace(/to|–/g, "-");
-  return compact.replace(/(\d+)(:\d\d)?([ap])m/g, (_, hour, minutes = "", half) => {
-    return `${(hour % 12) + (half === "p" ? 12 : 0)}${minutes}`;
-  });
-}
-
-/** Return the value of a limit. The server refuses what is not valid. */
-function readLimit(input) {
-  if (input.type === "checkbox") return input.checked;
-  if (input.id === "hours") return normalizeHours(input.value);
-  return Number(input.value.replace(/no limit|gb|\s|,(?=\d{3})/gi, ""));
-}
-
 function showLimit(name, value) {
   const input = byId(name);
   if (input.type === "checkbox") input.checked = value;
-  else input.value = value || "";
+  else input.value = value === 0 ? "no limit" : (value ?? "");
   if (name === "max-load") setText("max-load-value", `${value} %`);
+  delete controls.refusals[name];
 }
 
+/** Show `text`, unless a field still has a value that was refused. Saving another field must not hide that. */
+function showLimitsNote(text) {
+  const refusals = Object.values(controls.refusals);
+  for (const name of LIMITS) byId(name).ariaInvalid = name in controls.refusals;
+  showNote("limits-note", refusals.join(" ") || text, refusals.length ? "error" : "muted");
+}
+
+/** The server reads what was typed, as it reads `config.toml`. The field then shows what it has understood. */
 async function saveLimit(input) {
-  const value = readLimit(input);
+  const name = input.id;
+  const read = () => (input.type === "checkbox" ? input.checked : input.value);
+  const typed = read();
   try {
-    await change("limits", { [input.id]: value });
-    controls.savedLimits[input.id] = value;
-    showNote("limits-note", "Saved. It applies at once, and after a restart too.");
+    const saved = await (await change("limits", { [name]: typed })).json();
+    controls.savedLimits[name] = saved[name];
+    if (read() === typed) showLimit(name, saved[name]);
+    showLimitsNote("Saved. It applies at once, and after a restart too.");
   } catch (error) {
-    const advice = error.cause === 400 && LIMIT_ERRORS[input.id];
-    if (!advice) showLimit(input.id, controls.savedLimits[input.id]); // A mistyped text stays, to be corrected.
-    showNote("limits-note", `Not changed. ${advice || explain(error)}`, "error");
+    if (input.type === "text" && error.cause === 400) { // A mistyped text stays, to be corrected.
+      controls.refusals[name] = `Not changed: “${typed}”. ${explain(error)}`;
+      showLimitsNote("");
+    } else {
+      showLimit(name, controls.savedLimits[name]);
+      showNote("limits-note", `Not changed. ${explain(error)}`, "error");
+    }
   }
 }
 
@@ -220,7 +218,7 @@ function showStanding({ node, volunteer }) {
   const noTokens = waitS == null ? "none credited yet" : `your first may be credited within ${formatDuration(Math.max(1, waitS))}`;
   const progress = Math.min(1, numbers.num_tokens / numbers.budget_tokens);
   const timeLeft = node.eta_s ? `, about ${formatDuration(node.eta_s)} left` : "";
-  const limitGb = volunteer.limits?.["monthly-gb"];
+  const limitGb = volunteer.limits?.["monthly-gb"] ?? numbers.monthly_limit_bytes / 1e9;
   showFacts("standing", [
     hasCredit && [
       "Your work",
