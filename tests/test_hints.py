@@ -1,17 +1,19 @@
-"""The commands, flags, extras and files that hints and other messages name exist."""
+"""The commands, flags, extras and files that hints and other messages name exist, and the commands parse."""
 
 from __future__ import annotations
 
 import ast
 import re
+import shlex
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import typer
 
-from spikemesh.run.config.node_config import DESCRIPTIONS
-from tests.test_docs_examples import ROOT, get_flags
+from spikemesh.run.config.node_config import DESCRIPTIONS, parse_options
+from tests.test_docs_examples import ROOT, get_commands, get_flags
 
 PACKAGE = ROOT / "src" / "spikemesh"
 COMMANDS = PACKAGE / "ui" / "cli" / "commands"
@@ -106,3 +108,55 @@ def test_recommended_names_exist() -> None:
 )
 def test_bad_name_is_found(source: str, problem: str) -> None:
     assert [*find_bad_names(source, "status")] == [problem]
+
+
+def iter_full_commands(source: str) -> Iterator[tuple[str, str]]:
+    """Yield the name and the arguments of each command to paste. One without arguments only names a command."""
+    for text in iter_strings(ast.parse(source)):
+        for match in COMMAND.finditer(text):
+            program, name, arguments = match.groups()[:3] if match[2] else match.groups()[3:]
+            if program and name in get_flags() and name != "admin" and arguments.strip():
+                yield name, arguments
+
+
+def find_parse_error(name: str, arguments: str) -> str | None:
+    """Parse a command whose placeholders are in capitals, and return why it would be refused."""
+    command = get_commands()[name]
+    words = shlex.split(arguments, comments=True)
+    if "--help" in words:
+        return None
+    try:
+        values, extra, _ = command.make_parser(typer.Context(command)).parse_args(args=[*words])
+        assignments = values.get("assignments") or () if name in ("join", "config") else ()
+        parse_options(text for text in assignments if not re.search("[A-Z]", text))
+    except Exception as error:  # noqa: BLE001 - typer does not export the errors of its parser
+        return str(error)
+    if extra:
+        return f"unexpected {extra[0]}"
+    if any(value == "FOLDER" and key not in ("folder", "run", "model", "source") for key, value in values.items()):
+        return "misplaced FOLDER"
+    # A message may mention an option without the rest of its command. The field of an f-string may hold several words.
+    is_mention = words[0].startswith("-") or "X" in words[-1]
+    missing = [param.name for param in command.params if param.required and not isinstance(values.get(param.name), str | list | tuple)]
+    return f"missing {missing[0]}" if missing and not is_mention else None
+
+
+def test_recommended_commands_parse() -> None:
+    commands = {command for path in PACKAGE.rglob("*.py") for command in iter_full_commands(path.read_text("utf-8"))}
+    assert len(commands) > 100
+    assert {command: error for command in commands if (error := find_parse_error(*command))} == {}
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        ("admin rollback", "FOLDER --to-tokens"),
+        ("admin invite", "FOLDER"),
+        ("admin retract", "UPDATE FOLDER MORE --yes=1"),
+        ("stop", "FOLDER now"),
+        ("recover", "FOLDER BACKUP"),
+        ("config", "FOLDER --set hours=9-5"),
+    ],
+)
+def test_command_that_would_be_refused_is_found(name: str, arguments: str) -> None:
+    assert find_parse_error(name, arguments)

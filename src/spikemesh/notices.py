@@ -13,16 +13,17 @@ events that repeat too often.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import StrEnum, auto
 from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 
-from spikemesh.errors import join_sentences
+from spikemesh.errors import SpikemeshError, first_expected_error, join_sentences
 from spikemesh.utils.units import quote_path
 
 Level = Literal["debug", "info", "warning", "error"]
@@ -263,7 +264,8 @@ class Notice(msgspec.Struct, frozen=True):
         level: How much it matters, as in `logging`. The command line hides "debug" notices unless it prints JSON.
         text: What has happened or what is wrong.
         hint: What the user can do about it, if anything. It may name commands, which are in backticks, and flags.
-            `FOLDER` stands for the folder of this node, and `with_folder` fills that in.
+            `FOLDER` stands for the folder of this node, and `with_folder` fills that in. Other folders have longer
+            placeholders, such as `NEW_FOLDER`.
         fields: The facts in the text, as values that JSON can hold. For example, "peer" is a public key in hex.
         count: How many events this one stands for, including earlier ones that the rate limit has dropped.
     """
@@ -313,6 +315,19 @@ class Notice(msgspec.Struct, frozen=True):
 def fill_in_folder(hint: str, folder: Path) -> str:
     """Replace the argument `FOLDER` in a hint with the path, quoted for the shell. Never publish the result."""
     return re.sub(r"(?<= )FOLDER\b", lambda _: _escape(quote_path(folder)), hint)
+
+
+@contextlib.contextmanager
+def name_folder_in_errors(folder: Path) -> Iterator[None]:
+    """Apply `fill_in_folder` to the error that the block raises, which concerns the node in `folder`."""
+    try:
+        yield
+    except (Exception, ExceptionGroup) as error:
+        expected = first_expected_error(error)
+        if isinstance(expected, SpikemeshError):
+            expected.hint = fill_in_folder(expected.hint, folder)
+            expected.args = (join_sentences(expected.problem, expected.hint),)
+        raise
 
 
 def log_notice(notice: Notice) -> None:

@@ -91,12 +91,12 @@ class ModelDescription:
         if genesis.is_public:
             raise ModelMismatch(
                 "this run is public, but `attach` trains only in private runs.",
-                hint="Join it with `spikemesh join TICKET --folder FOLDER`.",
+                hint="Join it with `spikemesh join TICKET --folder NEW_FOLDER`.",
             )
         if genesis.architecture != ATTACHED:
             raise ModelMismatch(
                 "this run trains one of spikemesh's own models.",
-                hint="Join it with `spikemesh join TICKET --folder FOLDER`.",
+                hint="Join it with `spikemesh join TICKET --folder NEW_FOLDER`.",
             )
         ours = _describe_parameters(self.tensors, self.local_tensors)
         theirs = _describe_parameters(genesis.tensors, genesis.local_tensors)

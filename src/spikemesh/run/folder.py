@@ -142,8 +142,8 @@ class RunFolder:
             problem = f"{path} has no genesis.msgpack" if path.exists() else f"there is no folder {path}"
             raise TicketError(
                 f"{problem}{suggest_run_folder(path)}.",
-                hint="Pass a run's folder, create a run with `spikemesh init FOLDER`, join one with "
-                "`spikemesh join TICKET --folder FOLDER`, or call `spikemesh.attach` in a training script.",
+                hint="Pass a run's folder, create a run with `spikemesh init NEW_FOLDER`, join one with "
+                "`spikemesh join TICKET --folder NEW_FOLDER`, or call `spikemesh.attach` in a training script.",
             )
         with contextlib.suppress(StoreCorrupt):  # Damage is reported later, by the code that needs the genesis.
             folder.read_genesis()

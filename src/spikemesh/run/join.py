@@ -25,7 +25,7 @@ from spikemesh.errors import (
     missing_packages,
     require_extras,
 )
-from spikemesh.notices import Code, Notice
+from spikemesh.notices import Code, Notice, name_folder_in_errors
 from spikemesh.run.admin.mailbox import serve_commands
 from spikemesh.run.config.limits import LiveConfig
 from spikemesh.run.config.node_config import FILE_NAME as CONFIG
@@ -208,7 +208,7 @@ async def run_node(
     saver = _ConfigSaver(live_config)
     meter = TrafficMeter(plan.folder, live_config)
     make_events = partial(EventBus, SystemClock(), partial(log_event, plan.folder.path), *listeners)
-    with contextlib.suppress(TimeLimit):
+    with contextlib.suppress(TimeLimit), name_folder_in_errors(plan.folder.path):
         while True:
             plan = replace(plan, config=live_config.read())  # An aggregator's slots depend on the monthly limit.
             try:

@@ -75,7 +75,7 @@ def require_admin_key(genesis: Genesis) -> Identity:
         raise ModerationError(
             f"only the run's admin can do this, and there is no admin key at {get_admin_key_path(genesis.admin)}.",
             hint="If you are the admin, copy that file from the machine that created the run. If that machine is lost, "
-            "use `spikemesh recover BACKUP FOLDER`.",
+            "use `spikemesh recover BACKUP NEW_FOLDER`.",
         )
     return key
 
@@ -292,7 +292,7 @@ def _find_invite(folder: RunFolder, name: str | bool) -> Identity | None:
     if key is not None and key.id in invites and key.id in roster.revoked:
         raise ModerationError(
             f"the invite {invites[key.id].name!r} has been revoked, so its ticket would admit nobody.",
-            hint="Have the admin create another with `spikemesh admin invite FOLDER NAME`, or get a ticket that "
+            hint="Have the admin create another with `spikemesh admin invite THEIR_FOLDER NAME`, or get a ticket that "
             f"only follows the run with `spikemesh ticket {quote_path(folder.path)} --no-invite`.",
         )
     return key

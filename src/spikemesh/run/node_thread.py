@@ -65,8 +65,9 @@ class NodeThread:
 
     def __init__(self, plan: JoinPlan, on_event: Callable[[Notice], None] | None, *, owner_call: str = "") -> None:
         """Start the thread and block until the node is listening or resting. Re-raise any startup error."""
-        self._listeners = [on_event or _log_waiting, self._handle_event]
         self.folder = RunFolder(plan.folder.path.absolute())
+        tell_caller = on_event or _log_waiting
+        self._listeners = [lambda event: tell_caller(event.with_folder(self.folder.path)), self._handle_event]
         self.owner_call = owner_call
         self._plan = replace(plan, folder=self.folder)
         self._key = self.folder.path.resolve()

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import re
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
-from spikemesh.run.monitor.event_log import log_event
+from spikemesh.run.monitor.event_log import log_event, read_events
 from spikemesh.run.monitor.statistics import write_statistics
+from spikemesh.ui.cli.render.moderation import describe_delivery
 from spikemesh.ui.cli.render.node import print_events
 from spikemesh.ui.dashboard import write_report
 from spikemesh.ui.dashboard.state import StateReader
@@ -64,14 +67,42 @@ def test_notices_name_the_nodes_folder_unless_they_are_shared(
     write_statistics(node.path, replace(stats, worker=replace(stats.worker, notices=(notice,)), time_s=time.time()))
     log_event(node.path, notice)
 
-    with print_events(node, json_lines=False) as show:
-        show(notice)
-    assert hint in capfd.readouterr().out
+    for json_lines in (False, True):
+        with print_events(node, json_lines=json_lines) as show:
+            show(notice)
+        assert (json.dumps(hint) if json_lines else hint) in capfd.readouterr().out
+    assert [event.hint for event in read_events(node.path)] == [hint]
     with folder_lock(node.path):
         state = StateReader(node.path).read()
         write_report(node.path, tmp_path / "report.html", with_sample=False)
     assert state["node"].health.hint == state["events"][0].hint == hint
     assert "canary" not in (tmp_path / "report.html").read_text("utf-8")
+
+
+def test_status_as_json_has_commands_that_run(run: Run, node: RunFolder) -> None:
+    notice = Notice.warning(Code.GUEST_WORK_UNUSED, "work is unused", hint="Run `spikemesh admin members FOLDER`.")
+    stats = make_statistics()
+    write_statistics(node.path, replace(stats, worker=replace(stats.worker, notices=(notice,))))
+    out = run("status", "runs/ada", "--json")[1]
+    assert "FOLDER" not in out
+    assert run(*json.loads(out)["notices"][0]["hint"].split("`")[1].split()[1:])[0] == 0
+
+
+@pytest.mark.parametrize("mistake", ["retract abcdef12", "ban abcdef12", "ban --invite nobody", "rollback abcdef12"])
+def test_command_in_an_errors_hint_runs(run: Run, node: RunFolder, mistake: str) -> None:
+    name, *arguments = mistake.split()
+    code, _, err = run("admin", name, "runs/ada", *arguments, "--yes")
+    command = re.search("`spikemesh ([^`]*)`", err)[1]
+    assert code != 0 and run(*command.replace("'", "").split())[0] == 0
+
+
+def test_rollback_warns_of_lost_training_only_if_the_run_has_other_members(node: RunFolder) -> None:
+    stats = make_statistics()
+    for has_other_members in (False, True):
+        sealing = replace(stats.sealing, has_other_members=has_other_members)
+        write_statistics(node.path, replace(stats, sealing=sealing, sealers=(stats.id,)))
+        delivery = describe_delivery(SimpleNamespace(is_delivered=False, has_reset=True), node.path)
+        assert ("may be lost" in delivery) == has_other_members
 
 
 def test_mistyped_code_fails_with_a_next_step(run: Run, node: RunFolder) -> None:

@@ -37,6 +37,8 @@ from spikemesh.swarm.crdt import RecordSet
 from spikemesh.swarm.crdt.guest_list import Voucher, derive_code
 from spikemesh.swarm.crdt.moderation import Action, AddInvite, AddVoucher
 
+QUIET_CODES = (Code.MODEL_REPLACED, Code.LIMITS_ACTIVE, Code.NAME_ALTERED)
+
 
 def invite(folder: RunFolder, model: ModelFunctions, name: str) -> Outcome:
     """Create an invite, and return an outcome that includes its ticket."""
@@ -152,8 +154,12 @@ def _send(folder: RunFolder, model: ModelFunctions, command: Command) -> Reply:
 
 async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: Command) -> Reply:
     config = replace(folder.read_config(), train=False, duration="")
+
+    def warn(event: Notice) -> None:
+        _warn(event.with_folder(folder.path))
+
     async with (
-        open_node(folder, config, model=model, contact=None, listeners=[_warn], save_config=lambda *_: None) as session,
+        open_node(folder, config, model=model, contact=None, listeners=[warn], save_config=lambda *_: None) as session,
         asyncio.TaskGroup() as group,
     ):
         running = group.create_task(session.node.run())
@@ -173,6 +179,6 @@ async def _start_and_execute(folder: RunFolder, model: ModelFunctions, command: 
 
 def _warn(event: Notice) -> None:
     # The command reports itself what it has changed, and the node's limits do not apply to it.
-    is_problem = event.level in ("warning", "error") and event.code not in (Code.MODEL_REPLACED, Code.LIMITS_ACTIVE)
+    is_problem = event.level in ("warning", "error") and event.code not in QUIET_CODES
     if is_problem or event.code == Code.BUCKET_WAS_EMPTY:
         logging.getLogger(__name__).warning("%s", event)

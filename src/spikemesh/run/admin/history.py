@@ -396,7 +396,7 @@ def find_key(folder: RunFolder, records: RecordSet, prefix: str) -> bytes:
         raise ModerationError(
             f"no keys start with {prefix!r:.80}, among the members that this node knows.",
             hint="List the keys with `spikemesh admin members FOLDER`, or pass all 64 digits, which the node's "
-            "owner finds with `spikemesh status FOLDER`.",
+            "owner finds with `spikemesh status THEIR_FOLDER`.",
         )
     return _find_by_prefix(keys, prefix, "key", "spikemesh admin members FOLDER")
 

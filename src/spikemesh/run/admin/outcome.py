@@ -234,7 +234,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
     def _explain_outdated(self) -> str:
         if self.is_behind:
-            return "catching up has not finished (`spikemesh admin sync FOLDER` waits longer)"
+            return "catching up has not finished (`admin sync` waits longer)"
         return f"no other {self.sealer_title.noun} responded" if self.num_other_sealers else "no other member responded"
 
 

@@ -69,7 +69,7 @@ def check_ticket_prefix(run: str | Path) -> str | Path:
         raise TicketError(
             f"there is no folder {str(run)[:MAX_QUOTED_CHARS]!r} here{suggest_run_folder(Path(run))}, and it is not a "
             "ticket either. A ticket is one long word that starts with spikemesh.",
-            hint="Get the ticket of a running node with `spikemesh ticket FOLDER`.",
+            hint="Get the ticket of a running node with `spikemesh ticket ITS_FOLDER`.",
         )
     return run
 

@@ -27,7 +27,7 @@ def log_event(folder: Path, event: Notice, max_bytes: int = MAX_LOG_BYTES) -> No
             with skip_if_in_use(wait_s=0):
                 rename(path, folder / ROTATED_LOG_NAME)
         with path.open("ab") as file:
-            file.write(encode_event(event))
+            file.write(encode_event(event.with_folder(folder.absolute())))
 
 
 def encode_event(event: Notice) -> bytes:

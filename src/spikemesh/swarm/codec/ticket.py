@@ -134,7 +134,7 @@ def decode_ticket(text: str) -> Ticket:
     if not compact.startswith(PREFIX) or len(text) > MAX_TICKET_CHARS:
         raise TicketError(
             f"{text[:40]!r} is not a ticket. A ticket is one long word that starts with {PREFIX}.",
-            hint="Get one with `spikemesh ticket FOLDER`.",
+            hint="Get that of a running node with `spikemesh ticket ITS_FOLDER`.",
         )
     data = _decode_base32(compact.removeprefix(PREFIX))
     checksum = data[:CHECKSUM_BYTES]

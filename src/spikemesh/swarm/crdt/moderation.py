@@ -294,7 +294,7 @@ def _approve(records: RecordSet, body: DecisionBody, action: Approve) -> Decisio
     if not approvals:
         raise ModerationError(
             "each of these codes is already approved, or has been banned or withdrawn, which is permanent.",
-            hint="A node gets a new code with `spikemesh config FOLDER --new-identity`.",
+            hint="A node gets a new code with `spikemesh config ITS_FOLDER --new-identity`.",
         )
     return replace(body, guests=GuestChanges(approvals=tuple(approvals.values())))
 
@@ -332,7 +332,7 @@ def _add_sealer(records: RecordSet, body: DecisionBody, key: bytes) -> DecisionB
     if key in roster.banned or key in roster.removed_sealers:
         raise ModerationError(
             f"{key.hex()[:10]} has been banned or removed as {title.with_article}, which is permanent.",
-            hint="Have its owner give that node a new key with `spikemesh config FOLDER --new-identity`.",
+            hint="Have its owner give that node a new key with `spikemesh config ITS_FOLDER --new-identity`.",
         )
     return replace(body, sealers=(key,))
 

@@ -14,13 +14,16 @@ import os
 import re
 import stat
 import textwrap
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import typer
 from typer.core import TyperCommand
 
+from spikemesh.errors import TicketError
+from spikemesh.notices import name_folder_in_errors
+from spikemesh.run.default_folder import find_default_folder
 from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.files.hub import is_remote_dataset
 from spikemesh.utils.files.hub_models import is_hub_model
@@ -112,6 +115,15 @@ class Subcommand(TyperCommand):
                     raise typer.BadParameter(problem, ctx=ctx, param=parameter)
         return remaining
 
+    def invoke(self, ctx: Any) -> Any:
+        """Run the subcommand. The commands in an error's hint then name the node that it was given."""
+        try:
+            return super().invoke(ctx)
+        except (Exception, ExceptionGroup):
+            folder = _find_node_folder(ctx.params)
+            with contextlib.nullcontext() if folder is None else name_folder_in_errors(folder):
+                raise
+
     def _refuse_settings_as_flags(self, ctx: Any, args: list[str]) -> None:
         """Point to `--set` if a node's option has no flag here. Click would suggest an unrelated one."""
         from spikemesh.run.config.node_config import is_option  # It is slow to import, and `status` does without.
@@ -131,6 +143,16 @@ class Subcommand(TyperCommand):
             for value in _as_sequence(raw_values.get(parameter.name or "")):
                 paths[value] = parameter
         return paths
+
+
+def _find_node_folder(arguments: Mapping[str, object]) -> Path | None:
+    """Return the node's folder among a subcommand's arguments, or the default one if it takes one and got none."""
+    given = [arguments[name] for name in ("folder", "run", "model") if arguments.get(name)]
+    with contextlib.suppress(OSError, ValueError, TicketError):  # A ticket is too long for a path.
+        if not given and "folder" in arguments:
+            return find_default_folder()
+        return next((Path(str(path)) for path in given if Path(str(path), "genesis.msgpack").exists()), None)
+    return None
 
 
 def _accept_typed_values(parameter: Any) -> None:

@@ -60,6 +60,8 @@ Value = TypeVar("Value")
 State = dict[str, Any]
 
 MAX_EVENTS = 50
+MAX_HINT_CHARS = 4000
+"""A hint may have several commands with long paths, which must stay whole."""
 MAX_MESSAGE_CHARS = 400
 LOG_TAIL_BYTES = 128 << 10
 
@@ -229,7 +231,7 @@ class StateReader:
 
         saved_members, _ = self._read_cached(members.FILE_NAME, _read_member_list)
         return VolunteerSection(
-            activity=msgspec.structs.replace(activity, advice=_clean_message(activity.advice)),
+            activity=msgspec.structs.replace(activity, advice=_clean_hint(activity.advice, self.folder)),
             folder=sanitize_text(quote_path(self.folder)),
             notices=tuple(_prepare_notice(notice, self.folder) for notice in notices),
             tokens=None if stats is None else describe_tokens(stats),
@@ -271,7 +273,8 @@ def find_changes(old: State, new: State) -> State:
 
 def _describe_node(stats: NodeStatistics, health: Notice, folder: Path, *, is_running: bool) -> NodeSection:
     worker = stats.worker
-    is_training = is_running and worker is not None and worker.state == "training"
+    is_current = is_running and health.code is not Code.UNRESPONSIVE
+    is_training = is_current and worker is not None and worker.state == "training"
     training = worker if is_training else None
     warnings = [notice for notice in find_notices(stats, is_running=is_running) if notice != health]
     color: str = health.level
@@ -381,7 +384,7 @@ def _read_tail(path: Path, num_bytes: int) -> bytes:
 
 
 def _clean_hint(hint: str, folder: Path) -> str:
-    return fill_in_folder(_clean_message(hint), folder)  # In this order, a long path does not cut a command short.
+    return fill_in_folder(sanitize_text(hint[:MAX_HINT_CHARS]), folder)
 
 
 def _clean_message(text: str) -> str:

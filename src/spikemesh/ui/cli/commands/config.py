@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from spikemesh.errors import StoreError, require_extras
+from spikemesh.notices import fill_in_folder
 from spikemesh.run.config.limits import LIMITS
 from spikemesh.run.config.node_config import DESCRIPTIONS, FILE_NAME, to_toml
 from spikemesh.run.default_folder import find_default_folder
@@ -126,8 +127,8 @@ def _replace_key(folder: Path) -> None:
     if old_id in roster.sealers:
         title = roster.genesis.sealer_title
         command = f"{title.command} FOLDER {new_identity.id.hex()}"
-        print(f"the new key is not {title.with_article}. The admin can name it with: {command}")
-        print(f"and remove the old one with: {title.format_removal(old_id.hex())}")
+        print(f"the new key is not {title.with_article}. The admin can name it with: {fill_in_folder(command, folder)}")
+        print(f"and remove the old one with: {fill_in_folder(title.format_removal(old_id.hex()), folder)}")
     if old_id in roster.banned and not roster.genesis.is_public:  # The ban has also revoked its invite.
         print(f"get a new ticket, and start it with: spikemesh join TICKET --folder {quote_path(folder)}")
     else:

@@ -12,12 +12,12 @@ import textwrap
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 
 from spikemesh.errors import TicketError
-from spikemesh.notices import Code, Notice
+from spikemesh.notices import Code, Notice, fill_in_folder
 from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.monitor.event_log import read_events
 from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_notices, format_age
@@ -96,7 +96,7 @@ def status(
     if as_json:
         fields: dict[str, object] = {"is_running": is_running, "age_s": round(age_s, 1), "restore_points": points}
         fields["notices"] = find_notices(statistics, is_running=is_running)
-        print_json(fields | msgspec.to_builtins(statistics))
+        print_json(_fill_in_hints(msgspec.to_builtins(fields, enc_hook=str) | msgspec.to_builtins(statistics), folder))
         return
     print(f"{escape_name(folder)}: {describe_state(age_s, is_running=is_running)}")
     columns = max(40, shutil.get_terminal_size().columns) - NAME_COLUMNS
@@ -108,6 +108,18 @@ def status(
         print(name.ljust(NAME_COLUMNS) + next_line.join(lines))
     for name, line in build_restore_rows(folder, points):  # These are not wrapped, so that paths can be copied.
         print(name.ljust(NAME_COLUMNS) + escape_name(line))
+
+
+def _fill_in_hints(value: Any, folder: Path) -> Any:
+    """Return JSON values in which the commands of all notices can be pasted."""
+    if isinstance(value, list | tuple):
+        return [_fill_in_hints(item, folder) for item in value]
+    if not isinstance(value, dict):
+        return value
+    filled = {key: _fill_in_hints(item, folder) for key, item in value.items()}
+    if isinstance(filled.get("hint"), str):
+        filled["hint"] = fill_in_folder(filled["hint"], folder)
+    return filled
 
 
 def _find_wait(folder: Path) -> Notice | None:

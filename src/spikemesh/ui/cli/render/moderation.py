@@ -16,6 +16,7 @@ from spikemesh.errors import ModerationError, SpikemeshError
 from spikemesh.run.admin.outcome import GuestWork, Outcome
 from spikemesh.run.config.site_config import read_site_config
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.monitor.statistics import read_statistics
 from spikemesh.ui.cli.render.text import escape_name, format_names, print_line
 from spikemesh.utils.system.terminal import is_terminal
 from spikemesh.utils.units import (
@@ -91,7 +92,9 @@ def describe_delivery(outcome: Outcome, folder: Path) -> str:
     if outcome.is_delivered:
         return "signed; another member or a bucket has it"
     command = f"`spikemesh join {quote_path(escape_name(folder))}`"
-    if outcome.has_reset:
+    stats = read_statistics(folder)
+    has_other_members = stats is None or stats.sealing.has_other_members or len(stats.sealers) > 1
+    if outcome.has_reset and has_other_members:  # Guests follow their only aggregator, and wait while it is away.
         return (
             f"signed, but NO OTHER MEMBER HAS IT YET. Keep {command} running until the other nodes have caught up. "
             "Until then they train on the old model, and that work may be lost. If this folder is lost first, the "

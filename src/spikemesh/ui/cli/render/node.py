@@ -67,7 +67,9 @@ def print_events(folder: RunFolder, *, json_lines: bool) -> Iterator[Listener]:
     """
 
     def format_line(event: Notice) -> str:
-        return encode_event(event).decode() if json_lines else _format_event(event, folder) + "\n"
+        if json_lines:
+            return encode_event(event.with_folder(folder.path)).decode()
+        return _format_event(event, folder) + "\n"
 
     def print_line(event: Notice) -> None:
         if json_lines or event.level != "debug":

@@ -332,6 +332,7 @@ function subscribe() {
     clearTimeout(timer);
     source.close();
     showConnection("lost", "Disconnected: these values may be old. Reconnecting…");
+    byId("health").style.setProperty("--level", "var(--idle)");
     showLostContact();
     setTimeout(subscribe, RETRY_MS);
   };
@@ -340,8 +341,9 @@ function subscribe() {
     clearTimeout(timer);
     timer = setTimeout(retry, SILENCE_MS);
     if (!controls.isConnected) showNewContact();
-    showConnection("live", "Live");
     update(JSON.parse(data));
+    if (state.node.is_running && state.node.health.code !== "unresponsive") showConnection("live", "Live");
+    else showConnection("old", "Not running: these are the last values");
   };
 }
 

@@ -308,6 +308,8 @@ def log(
         print("this node has no updates yet")
     else:
         _print_entries(entries, LANGUAGE_MODEL.for_run(run.read_genesis()), measure=measure)
+        if any(entry.guests is not None for entry in entries):
+            print(f"\n`spikemesh admin members {quote_path(escape_name(folder))} --all` shows the key of each guest")
 
 
 def _print_entries(entries: Sequence[LogEntry], model: ModelFunctions, *, measure: bool) -> None:
@@ -321,8 +323,6 @@ def _print_entries(entries: Sequence[LogEntry], model: ModelFunctions, *, measur
         suggests_measuring = not measure and model.make_evaluator is not None
         hint = "; --measure checks it" if suggests_measuring else ""
         print(f"\n* as reported by the worker{hint}")
-    if any(entry.guests is not None for entry in entries):
-        print("\n`spikemesh admin members FOLDER --all` shows the key of each guest")
 
 
 def _format_row(entry: LogEntry, loss_scale: float, *, measure: bool) -> tuple[object, ...]:

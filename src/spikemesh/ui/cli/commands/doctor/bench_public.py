@@ -116,6 +116,7 @@ def _train(swarm: LocalSwarm, run: Run, device: str, channel: Channel) -> None:
     def wait_until(goal: str, condition: Callable[[NodeStatistics, NodeStatistics], bool]) -> None:
         channel.begin(f"waiting until {goal}", 0)
         end_s = time.monotonic() + TIMEOUT_S
+        last_cause = ""
         while True:
             for node in swarm:
                 node.check()
@@ -123,8 +124,12 @@ def _train(swarm: LocalSwarm, run: Run, device: str, channel: Channel) -> None:
             of_aggregator = aggregator.statistics()
             if of_guest is not None and of_aggregator is not None and condition(of_guest, of_aggregator):
                 return
+            cause = _explain_wait(of_guest)
+            if cause != last_cause:
+                channel.begin(f"waiting until {goal}{cause}", 0)
+                last_cause = cause
             if time.monotonic() > end_s:
-                raise SpikemeshError(f"gave up after {format_duration(TIMEOUT_S)} of waiting until {goal}.")
+                raise SpikemeshError(f"gave up after {format_duration(TIMEOUT_S)} of waiting until {goal}{cause}.")
             time.sleep(POLL_S)
 
     def measure_free_bytes() -> int | None:
@@ -147,6 +152,12 @@ def _train(swarm: LocalSwarm, run: Run, device: str, channel: Channel) -> None:
     wait_until("it has more credit", lambda stats, _: stats.num_own_updates >= 2 * NUM_ROUNDS)
     run.steer(tokens=run.settings().num_tokens)
     wait_until("the run has finished", _has_finished)
+
+
+def _explain_wait(guest: NodeStatistics | None) -> str:
+    """Return the end of a sentence on why the guest does not train, or "" if it does or was asked to pause."""
+    reason = None if guest is None or guest.worker is None else guest.worker.pause_reason
+    return "" if reason is None or reason.code is Code.PAUSED_ON_REQUEST else f", but {reason.text}"
 
 
 def _has_finished(guest: NodeStatistics, aggregator: NodeStatistics) -> bool:
