@@ -69,6 +69,7 @@ UTILITIES = frozenset(
         "utils.progress",
         "utils.system",
         "utils.titles",
+        "utils.typed_values",
         "utils.units",
     }
 )
@@ -96,6 +97,7 @@ LAYERS: Mapping[str, Layer] = {
     "utils.system": _layer("the operating system is below everything", "", "platformdirs", "psutil wakepy"),
     "utils.system.activity": _layer("only a node that trains or screens imports this", "", "psutil pynvml"),
     "notices": _layer("a notice is plain data", "", "msgspec"),
+    "utils.typed_values": _layer("every layer reads typed values in the same way", "", "msgspec"),
     "utils.config": _layer("the base class of all configs depends on no particular one", "", "msgspec"),
     "utils.coordinates": _layer("parameter indexing is the lowest layer", "", "numpy msgspec blake3"),
     "utils.files": _layer("file utilities are below everything that uses files", "", "msgspec", "huggingface_hub"),

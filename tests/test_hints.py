@@ -122,8 +122,8 @@ def iter_full_commands(source: str) -> Iterator[tuple[str, str]]:
 def find_parse_error(name: str, arguments: str) -> str | None:
     """Parse a command whose placeholders are in capitals, and return why it would be refused."""
     command = get_commands()[name]
-    words = shlex.split(arguments, comments=True)
-    if "--help" in words:
+    words = shlex.split(arguments.partition(" > ")[0], comments=True)
+    if "--help" in words or (len(words) == 1 and words[0].startswith("-")):  # The latter only names an option.
         return None
     try:
         values, extra, _ = command.make_parser(typer.Context(command)).parse_args(args=[*words])
@@ -137,7 +137,11 @@ def find_parse_error(name: str, arguments: str) -> str | None:
         return "misplaced FOLDER"
     # A message may mention an option without the rest of its command. The field of an f-string may hold several words.
     is_mention = words[0].startswith("-") or "X" in words[-1]
-    missing = [param.name for param in command.params if param.required and not isinstance(values.get(param.name), str | list | tuple)]
+    missing = [
+        param.name
+        for param in command.params
+        if param.required and not isinstance(values.get(param.name), str | list | tuple)
+    ]
     return f"missing {missing[0]}" if missing and not is_mention else None
 
 

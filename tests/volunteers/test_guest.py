@@ -109,7 +109,12 @@ def test_request_of_a_killed_sender_does_not_stop_the_next_start(
 
 @pytest.mark.parametrize(
     ("answers", "name"),
-    [([" Zoë "], "Zoë"), ([""], ""), ([], ""), (["x" * 33, "ë" * 17, "a\x1b[2J", "\udcff", "x" * 32, "x" * 32], "x" * 32)],
+    [
+        ([" Zoë "], "Zoë"),
+        ([""], ""),
+        ([], ""),
+        (["x" * 33, "ë" * 17, "a\x1b[2J", "\udcff", "x" * 32, "x" * 32], "x" * 32),
+    ],
 )
 def test_prompt_asks_until_an_aggregate_can_credit_the_name(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], answers: list[str], name: str

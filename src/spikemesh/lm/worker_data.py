@@ -324,7 +324,9 @@ class OpenDataset:
             return saved.held_out
         try:
             dataset.check_allowed()
-            corpus = Corpus.sample(dataset.open_files(self._files.retrier), chat_template=self._chat_template)
+            files = dataset.open_files(self._files.retrier)
+            is_legacy = read_run_dataset(self._genesis).is_legacy
+            corpus = Corpus.sample(files, chat_template=self._chat_template, legacy=is_legacy)
         except DATASET_ERRORS:  # Training then pauses for the same cause, and names it.
             return ()
         saved = SavedDataset(data="", held_out=_take_held_out(corpus))

@@ -183,6 +183,7 @@ class Run:
 
         Raises:
             TimeoutError: If training has not finished within `timeout_s`.
+            SpikemeshError: If this is the admin's node, and it has paused because training has gone wrong.
             ValueError: If this handle does not come from `join`.
         """
         if self._node is None:

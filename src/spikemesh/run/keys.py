@@ -105,7 +105,7 @@ def renew_identity(folder: RunFolder) -> tuple[Path | None, Identity]:
         StoreBusy: If the node is running.
     """
     path = folder.path / KEY_FILE_NAME
-    with folder_lock(folder.path):
+    with folder_lock(folder.path, names_host=True):
         backup = None
         with contextlib.suppress(StoreCorrupt):
             old = Identity.load(path)

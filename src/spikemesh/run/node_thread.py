@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 
 PROGRESS_PERIOD_S = 0.5
 
+RESUME_S = 10.0
+"""A paused worker has followed the admin's last decision, and has saved its status, within this time."""
+
 _RUNNING: dict[Path, NodeThread] = {}
 """The nodes of this process, by their resolved folder."""
 
@@ -47,6 +50,7 @@ def _log_waiting(event: Notice) -> None:
         Code.WAITING_FOR_RUN,
         Code.PAGE_TICKET_UNUSABLE,
         Code.RESTING,
+        Code.PAUSED_FOR_HARM,
         Code.STATE_SET_ASIDE,
         Code.CATCHING_UP_AFTER_DAMAGE,
         Code.CAUGHT_UP_AFTER_DAMAGE,
@@ -106,11 +110,12 @@ class NodeThread:
     def wait(self, timeout_s: float | None, on_progress: Callable[[str], None] | None) -> None:
         """Wait until training has finished. See `Run.wait`."""
         end_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+        settled_s = time.time() + RESUME_S
         reported = None
         while True:
             trained = self._trained
             is_done = wait([trained], min(PROGRESS_PERIOD_S, end_s - time.monotonic())).done
-            stats = None if on_progress is None else self.folder.read_statistics()
+            stats = self.folder.read_statistics()
             # Until the node has caught up with the run, the folder has the statistics of its previous start.
             if on_progress and stats and stats.time_s >= self._start_s and (worker := stats.worker):
                 position = worker.round, worker.state, worker.pause_reason
@@ -119,6 +124,10 @@ class NodeThread:
                 reported = position
             if is_done:
                 return trained.result()
+            # Only the admin can end this pause, and the admin's script is waiting here.
+            pause = stats.worker.pause_reason if stats and stats.worker and stats.sealing.is_admin else None
+            if stats and stats.time_s > settled_s and pause and pause.code is Code.PAUSED_FOR_HARM:
+                raise SpikemeshError(f"{pause.text}.", hint=pause.with_folder(self.folder.path).hint)
             if time.monotonic() >= end_s:
                 raise TimeoutError(f"training has not finished within {timeout_s:g} s. The node is still running")
 

@@ -8,5 +8,6 @@ Modules:
     progress: The interface through which long tasks report their progress.
     system: Everything that differs between Linux, Windows and macOS.
     titles: The words "sealer" and "aggregator", in the forms that messages need.
+    typed_values: Reads numbers, units, choices and hours as people type them.
     units: Formats sizes and durations.
 """

@@ -92,7 +92,7 @@ def test_unreported_replays_raise_and_their_training_is_kept(loop: Loop, tmp_pat
             trained = loop.weights
             if logs:
                 swarm.log(loss=1.0)
-    assert torch.equal(loop.weights, trained) and len(swarm.run.log()) == 1
+    assert torch.equal(loop.weights, trained) and not swarm.run.log()
     assert num_replays == hooks.MAX_LOGS_WITHOUT_REPLAY * (1 if logs else 2)
 
 

@@ -177,7 +177,7 @@ def test_step_from_loaded_weights_is_refused(tmp_path: Path, caplog: pytest.LogC
             loop.train()
         assert torch.equal(loop.weights, trained) and swarm.step == 3
         loop.model.load_state_dict(make_model(seed=6).state_dict())
-    assert len(swarm.run.log()) == 2, "closing publishes the training before it raises"
+    assert len(swarm.run.log()) == 1, "closing publishes the training before it raises"
     assert get_relative_error(loop.weights, trained) < 0.05
 
 

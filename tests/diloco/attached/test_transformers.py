@@ -77,7 +77,7 @@ def test_trainer_that_would_repeat_the_batches_of_others_does_not_join(tmp_path:
     with pytest.raises(ValueError, match="has_own_data=True"):
         join(ticket, folder=tmp_path / "second")
     assert not (tmp_path / "second").exists()
-    assert len(join(ticket, folder=tmp_path / "second", has_own_data=True).swarm.run.log()) == 3
+    assert len(join(ticket, folder=tmp_path / "second", has_own_data=True).swarm.run.log()) == 2
 
 
 @pytest.mark.parametrize("keeps_model", [True, False])

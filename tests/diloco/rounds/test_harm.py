@@ -6,12 +6,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 import spikemesh
 from spikemesh.diloco.rounds import harm
 from spikemesh.diloco.rounds.harm import NUM_SILENT_STEPS, HarmCheck
+from spikemesh.errors import SpikemeshError
 from spikemesh.notices import Code, Notice
-from spikemesh.swarm.crdt import Settings
+from spikemesh.swarm.crdt import Roster, Settings
 from spikemesh.swarm.crdt.moderation import Steer, decide
 from spikemesh.swarm.ledger.pins import SumCheck, WrongSum
 from testbed import hang
@@ -21,10 +23,13 @@ SILENT = [Notice.warning(Code.NEURONS_SILENT, "silent")]
 
 
 def make_ledger(losses: list[float], changes: Settings | None = None) -> SimpleNamespace:
-    records = INITIAL if changes is None else INITIAL.with_decisions([decide(INITIAL, Steer(changes)).decision])
+    """Return the ledger of a private run, or of a public one with these changes."""
+    roster = Roster.initial(replace(INITIAL.roster.genesis, is_public=False), bytes(32))
+    if changes is not None:
+        roster = INITIAL.with_decisions([decide(INITIAL, Steer(changes)).decision]).roster
     curve = [SimpleNamespace(num_tokens=100 * n, loss_nats=loss) for n, loss in enumerate(losses, 1)]
     return SimpleNamespace(
-        records=SimpleNamespace(curve=curve), roster=records.roster, manifest=records.manifest, sum_check=SumCheck()
+        records=SimpleNamespace(curve=curve), roster=roster, manifest=INITIAL.manifest, sum_check=SumCheck()
     )
 
 
@@ -41,7 +46,7 @@ def find_cause(check: HarmCheck) -> Code | None:
         ([3, 2, 5, 4, 3], 3, None, False),
         ([3, 2, 2.01, 2.02, 2.03], 2.1, None, False),
         ([3, 2, 4, 5, 5], 0.1, None, False),
-        ([3, 2, 4, 5, 5], 5, Settings(dataset=b"other"), False),
+        ([3, 2, *[5] * 9], 5, Settings(dataset=b"other"), False),
     ],
     ids=["diverged", "spike", "recovering", "plateau", "overfitting", "new dataset"],
 )
@@ -50,6 +55,15 @@ def test_only_a_lasting_rise_pauses(losses: list[float], training_loss: float, c
         check = HarmCheck(make_ledger(losses, changes), has_similar_data=has_similar_data)
         check.record_step(training_loss, [])
         assert find_cause(check) == (Code.TRAINING_DIVERGES if pauses and has_similar_data else None)
+
+
+def test_aggregators_get_time_to_brake() -> None:
+    for num_points in (5, 6):
+        ledger = make_ledger([2] + [5] * num_points)
+        ledger.roster = INITIAL.roster
+        check = HarmCheck(ledger, has_similar_data=True)
+        check.record_step(5, [])
+        assert (find_cause(check) is not None) == (num_points == 6)
 
 
 def test_new_rate_gets_points_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,5 +104,8 @@ def test_real_worker_waits_for_the_admin(tmp_path: Path, monkeypatch: pytest.Mon
             return reason is not None and reason.code is Code.PAUSED_FOR_HARM and worker.step == num_steps
 
         hang.wait_until(lambda: is_paused_after(3), node.statistics)
+        monkeypatch.setattr("spikemesh.run.node_thread.RESUME_S", 0.0)
+        with pytest.raises(SpikemeshError, match="neurons"):
+            node.wait(hang.HANG_S)
         node.steer(lr=1e-4)
         hang.wait_until(lambda: is_paused_after(6), node.statistics)

@@ -20,7 +20,10 @@ HOUR_S = 3600.0
 MIDNIGHT_S = datetime(2021, 1, 21).timestamp()  # In local time.
 
 
-@pytest.mark.parametrize(("text", "seconds"), [("2h", 7200), ("90m", 5400), ("1h30m", 5400), ("3d", 259_200), ("1,5 Hours", 5400), ("1 h 30 min", 5400)])
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [("2h", 7200), ("90m", 5400), ("1h30m", 5400), ("3d", 259_200), ("1,5 Hours", 5400), ("1 h 30 min", 5400)],
+)
 def test_parse_duration(text: str, seconds: float) -> None:
     assert parse_duration(text) == seconds
 

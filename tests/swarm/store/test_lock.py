@@ -12,7 +12,7 @@ import pytest
 
 from spikemesh.errors import StoreBusy, StoreError
 from spikemesh.swarm.store import Store
-from spikemesh.utils.files.lock import find_unsafe_filesystem, folder_lock, is_locked, is_unused
+from spikemesh.utils.files.lock import find_unsafe_filesystem, is_locked, is_unused
 from testbed.machine import needs_posix
 
 MOUNTS = """\
@@ -56,7 +56,7 @@ def test_machines_that_miss_each_others_locks_still_take_turns(tmp_path: Path, m
 
     def lock_on(host: str) -> Any:
         monkeypatch.setattr("socket.gethostname", lambda: host)
-        return folder_lock(tmp_path)
+        return Store.open(tmp_path)
 
     with lock_on("desk"):
         left_by_crash = (tmp_path / "lock").read_bytes()

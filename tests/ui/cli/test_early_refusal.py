@@ -179,7 +179,13 @@ def test_model_that_exceeds_the_disk_is_refused_at_once(run: Run, monkeypatch: p
 
 @pytest.mark.parametrize(
     "command",
-    ["join run", "init new", "generate run", "dashboard run --report report.html", "admin rollback run abcdef1234"],
+    [
+        "join run",
+        "init new",
+        "generate run",
+        "dashboard run --report report.html --sample",
+        "admin rollback run abcdef1234",
+    ],
 )
 def test_usable_arguments_reach_the_forbidden_work(run: Run, command: str) -> None:
     with pytest.raises(WorkStarted):

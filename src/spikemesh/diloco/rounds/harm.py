@@ -12,6 +12,8 @@ from spikemesh.utils.units import ID_DIGITS
 
 NUM_RISEN_POINTS = 3
 """Training often recovers from a spike in the validation loss, so a worker waits for this many high points."""
+NUM_BRAKING_POINTS = 3
+"""A public run gets this many more, at each of which its aggregators shorten their steps."""
 
 NUM_SILENT_STEPS = 100
 """Neurons can fall silent for a few steps, and then fire again."""
@@ -71,11 +73,12 @@ class HarmCheck:
             return False
         rate_changes = [change.num_tokens for change in changes if change.old_learning_rate is not None]
         start_tokens = max(rate_changes, default=0)
-        recent = [point.loss_nats for point in curve[-NUM_RISEN_POINTS:] if point.num_tokens > start_tokens]
+        num_points = NUM_RISEN_POINTS + (NUM_BRAKING_POINTS if self._ledger.roster.genesis.is_public else 0)
+        recent = [point.loss_nats for point in curve[-num_points:] if point.num_tokens > start_tokens]
         best = min(point.loss_nats for point in curve)
-        if len(recent) < NUM_RISEN_POINTS or min(recent) <= SPIKE_RATIO * best:
+        if len(recent) < num_points or min(recent) <= SPIKE_RATIO * best:
             return False
-        is_recovering = recent[-1] < recent[0]
+        is_recovering = recent[-1] < recent[-NUM_RISEN_POINTS]
         # `init` has asked before it accepted many epochs, so memorizing the text is the founder's choice.
         is_overfitting = self._training_loss <= best
         return not is_recovering and not is_overfitting

@@ -38,7 +38,7 @@ async def rest(
         deadline_s: The value of `Clock.boottime_s()` at which the process stops.
         save_config: Saves the options of this start, so that the owner's later changes apply to them.
     """
-    with folder_lock(folder.path), meter.open(events):
+    with folder_lock(folder.path, names_host=True), meter.open(events):
         save_config()
         _free_memory()
         events.emit(meter.describe_rest())

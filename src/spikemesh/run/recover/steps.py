@@ -38,7 +38,7 @@ def write_folder(backup: Backup, folder: RunFolder, options: Mapping[str, object
         TicketError: If the folder holds anything else.
     """
     if _belongs_to_node(folder, backup):
-        with folder_lock(folder.path):
+        with folder_lock(folder.path, names_host=True):
             _begin_recovery(backup, folder, folder.read_config().with_options(options))
         return
 

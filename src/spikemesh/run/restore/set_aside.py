@@ -58,7 +58,7 @@ def set_state_aside(folder: RunFolder, damage: StateDamaged, *, has_sources: boo
             ),
         ) from damage
 
-    with folder_lock(folder.path), os_errors("setting aside the state of", folder.path):
+    with folder_lock(folder.path, names_host=True), os_errors("setting aside the state of", folder.path):
         target = _choose_target(folder, damage)
         old = State()
         with contextlib.suppress(StateDamaged):

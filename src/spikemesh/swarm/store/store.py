@@ -87,7 +87,7 @@ class Store:
                 with contextlib.suppress(PermissionError):  # The parent folder may not be readable.
                     sync_path(folder.parent)
         with contextlib.ExitStack() as resources:
-            resources.enter_context(folder_lock(folder))
+            resources.enter_context(folder_lock(folder, names_host=True))
             with os_errors("opening", folder):
                 remove_temp_files(folder)
                 if is_new and not (folder / FILE_NAME).exists():  # Another process may have had the lock meanwhile.

@@ -2,7 +2,7 @@
 
 A node holds `folder_lock` while it runs, and other commands test that with `is_locked`. `mark_in_use` and `is_unused`
 tell a temporary file that is being written from one that a crash left. `find_unsafe_filesystem` detects the file
-systems on which other machines may not see these locks. There, the lock's file also names its holder's machine.
+systems on which other machines may not see these locks. There, a node's lock also names its machine.
 
 Locks are exclusive unless they say `shared`. The only way to test a lock is to take it for a moment.
 """
@@ -46,12 +46,15 @@ UNRELIABLE_LOCK_FILESYSTEMS = frozenset(
 
 
 @contextlib.contextmanager
-def folder_lock(folder: Path) -> Iterator[None]:
+def folder_lock(folder: Path, *, names_host: bool = False) -> Iterator[None]:
     """Hold an exclusive lock on `<folder>/lock`. A second attempt to lock it fails, even within this process.
 
     The kernel releases the lock when the process ends, so a crash leaves no stale lock. On a network file system, the
-    lock also keeps out other machines. On those that `find_unsafe_filesystem` detects, a crash keeps them out too,
-    until this machine uses the folder again or the user deletes the file.
+    lock also keeps out other machines, except on the file systems that `find_unsafe_filesystem` detects.
+
+    Args:
+        names_host: Keep other machines out there too, by writing this one's name into the file. After a crash, that
+            lasts until this machine uses the folder again, or the user deletes the file.
 
     Raises:
         StoreBusy: The folder is already locked.
@@ -75,7 +78,8 @@ def folder_lock(folder: Path) -> Iterator[None]:
             raise StoreBusy(
                 f"Another spikemesh process is using {folder}. Wait for it or stop it, or choose another folder."
             )
-        with _claim_for_host(fd, path) if find_unsafe_filesystem(folder) else contextlib.nullcontext():
+        must_claim = names_host and find_unsafe_filesystem(folder) is not None
+        with _claim_for_host(fd, path) if must_claim else contextlib.nullcontext():
             yield
     finally:
         _release(fd)
