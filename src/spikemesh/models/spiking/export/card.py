@@ -18,8 +18,8 @@ print(generator("The", max_new_tokens=200)[0]["generated_text"])
 The model has a recurrent state of fixed size, so it has no context limit. Generation stops at the end-of-text token.
 End a prompt with a whole word, because a blank belongs to the next token.
 
-transformers cannot train this model. To continue its training, or to run it without its code, pass this folder or
-`hf:OWNER/NAME` to `spikemesh init NEW_RUN --from` or to `spikemesh generate`."""
+transformers cannot train this model. To continue its training, run `spikemesh init NEW_RUN --from MODEL`. To run it
+without its code, use `spikemesh generate MODEL`. `MODEL` is this folder or `hf:OWNER/NAME`."""
 
 
 def describe_spiking_model(config: ModelConfig, *, for_transformers: bool) -> Description:
