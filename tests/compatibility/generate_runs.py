@@ -64,6 +64,7 @@ OPTIONS = {
     "column": "story",
     "allow-private-addresses": True,
     "hub-token-for": "owner/name",
+    "own-hub-dataset": "owner/name",
     "eval-data": "hf:owner/other",
     "seed": 7,
     "train": False,
