@@ -68,6 +68,7 @@ nav:
       - index.md
       - how-to/install.md
       - tutorial.md
+      - tutorial-research.md
   - Playground: playground/index.html
   - Guides:
       - how-to/volunteer.md

@@ -150,6 +150,8 @@ def test_finished_run_is_extended_in_place_whether_or_not_its_node_runs(tmp_path
         assert run.steer(tokens=3 * TINY_ROUND).changes
         run.wait(hang.HANG_S)
         assert run.settings().num_tokens == 3 * TINY_ROUND
+        final = run.validation_curve()[-1]
+        assert (final.num_tokens, final.digest) == (3 * TINY_ROUND, run.statistics().digest)
     assert run.statistics().worker.state == "done"
 
     run.steer(tokens="2k")

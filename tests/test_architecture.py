@@ -143,7 +143,7 @@ LAYERS: Mapping[str, Layer] = {
         "a run receives its model as functions and plain data, and displays nothing",
         f"{UTILS} {SWARM} kernels checkpoint",
         "numpy msgspec blake3 tomli_w",
-        "torch tensorboard",
+        "torch tensorboard wandb",
     ),
     "diloco.outer": _layer(
         "the outer optimizer does not depend on any model",
@@ -253,7 +253,7 @@ LAYERS: Mapping[str, Layer] = {
         "numpy torch transformers",
     ),
     "snn": _layer("snn only gives the layers their public name", "models.spiking.layers"),
-    "api": _layer("the Python API only connects runs to the model", f"utils.files {NODE} run lm models"),
+    "api": _layer("the Python API only connects runs to the model", f"utils.files {NODE} run lm lm.train models"),
     "ui.display": _layer(
         "display only formats results", f"utils.files {NODE} run lm models.spiking.inference", "msgspec matplotlib rich"
     ),

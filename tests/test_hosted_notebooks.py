@@ -53,6 +53,7 @@ PREINSTALLED = {
     "typer": ("0.24.1", "0.27.3"),
     "uvicorn": ("0.41.0", "0.54.0"),
     "wakepy": (None, None),
+    "wandb": ("0.25.0", "0.28.1"),
     "xxhash": ("3.6.0", "4.0.2"),
 }
 """The version in each image, or None if it lacks the package.

@@ -1,5 +1,6 @@
 """Train one language model together with other people, without a cluster or a server.
 
+- Try settings on one machine: `train`.
 - Train with others: `create`, `join`, `open` and `Run`.
 - Define a language model for such a run: `Family` and `FamilyConfig`.
 - Train your own PyTorch model with others: `attach`, and `SwarmCallback` for the Hugging Face `Trainer`.

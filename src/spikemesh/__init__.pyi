@@ -1,5 +1,5 @@
 from . import errors
-from .api import create, join, open
+from .api import create, join, open, train
 from .checkpoint.inspect import inspect
 from .checkpoint.plan.options import MergeOptions
 from .checkpoint.report import MergeReport
@@ -67,6 +67,7 @@ __all__ = [
     "merge",
     "open",
     "serve_dashboard",
+    "train",
     "verify",
     "watch",
     "write_report",

@@ -1,5 +1,6 @@
 """The Python API for collaborative training, available as `import spikemesh`.
 
+- `train` trains a model on this machine alone.
 - `create` starts a new run in a folder.
 - `join` starts a node, from a ticket or from a node's existing folder.
 - `open` inspects or moderates a run without starting a node.
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -18,7 +20,7 @@ from spikemesh.errors import require_extras
 from spikemesh.lm.presets import with_budget
 from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Notice, log_notice
-from spikemesh.run.config.node_config import encode_dataset
+from spikemesh.run.config.node_config import encode_dataset, encode_path
 from spikemesh.run.config.parsing import check_run_name, check_seed, normalize_bucket_urls, parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
@@ -38,6 +40,7 @@ def create(
     tokenizer: str | Path | None = None,
     init_from: str | Path | Run | None = None,
     from_key: str | None = None,
+    like: str | Path | Run | None = None,
     preset: str | Path | None = None,
     overrides: Mapping[str, object] = {},
     seed: int | None = None,
@@ -80,10 +83,13 @@ def create(
             An exported folder or `"hf:OWNER/NAME"` works like a model file, and none of its code is run.
             With a `model` of your own, this is its checkpoint: a PyTorch file, safetensors, shards or an export.
         from_key: The entry of that checkpoint to start from, such as `"ema"`, if it has several sets of weights.
+        like: A trial from `train`, whose model, dataset, settings and seed to take, but not its trained weights. The
+            other arguments replace these.
         preset: The model and training config, as the name of a built-in preset or the path of a TOML file. The default
             is `"nano"`.
         overrides: Config values that replace the preset's, such as `{"model.d_model": 256}`.
-        seed: The random seed of new initial weights. The default is 0.
+        seed: The random seed of new initial weights, and of the order in which your node reads the data. By default,
+            the weights have the seed 0, and the order is random.
         tokens: The run's budget: the number of tokens that all workers together train on, such as `500_000` or
             `"25B"`. The default is the preset's, or the one that the run in `init_from` started with. You can change it
             later with `Run.steer`.
@@ -121,14 +127,11 @@ def create(
     require_extras("node", "train")
     from spikemesh.lm.create import TokenizerFit
     from spikemesh.models.new_run import RunRequest, create_requested_run
+    from spikemesh.models.trials.options import fill_from_trial
 
     def log_warning(fit: TokenizerFit) -> None:
         if fit.warning is not None:
             logging.getLogger(__name__).warning("%s", fit.warning)
-
-    def log_if_warning(notice: Notice) -> None:
-        if notice.level == "warning":
-            log_notice(notice)
 
     if name is not None:
         check_run_name(name)
@@ -161,8 +164,107 @@ def create(
         link=link,
         monthly_gb=monthly_gb,
     )
+    if like is not None:
+        request = replace(fill_from_trial(request, _get_path(like)), public=bool(public))
     run_folder = RunFolder(Path(folder))
-    create_requested_run(run_folder, request, on_notice=log_if_warning, on_tokenizer=log_warning)
+    create_requested_run(run_folder, request, on_notice=_log_if_warning, on_tokenizer=log_warning)
+    return Run(run_folder, LANGUAGE_MODEL)
+
+
+def train(
+    folder: str | Path,
+    *,
+    data: str | Path | Sequence[str] | None = None,
+    column: str | None = None,
+    accept_data: bool = False,
+    name: str | None = None,
+    model: str | Path | None = None,
+    tokenizer: str | Path | None = None,
+    init_from: str | Path | Run | None = None,
+    from_key: str | None = None,
+    like: str | Path | Run | None = None,
+    preset: str | Path | None = None,
+    overrides: Mapping[str, object] = {},
+    seed: int | None = None,
+    tokens: int | str | None = None,
+    device: str | None = None,
+    threads: int | None = None,
+    tensorboard: str | Path | None = None,
+    wandb: str | None = None,
+    options: Mapping[str, object] = {},
+    on_progress: Callable[[str], None] | None = print,
+) -> Run:
+    """Train a model on this machine alone, and return when its final validation loss is known.
+
+    This creates a run in `folder`, and trains it with a node that opens no socket. On a CPU, the same arguments give
+    the same weights again. After an interruption, the same call resumes. Under `torchrun`, all processes call this, and
+    share each batch. `create` describes the arguments up to `tokens`, and `join` describes `device`, `threads` and
+    `options`.
+
+    Args:
+        folder: A new folder, or that of a run to continue.
+        seed: The random seed of new weights, of the order of the data and of dropout. The default is 0.
+        tensorboard: A folder in which to write the curves for TensorBoard.
+        wandb: A project of Weights & Biases to send the curves to.
+        on_progress: Is called in this thread with a line about the progress, and at last with the result.
+
+    Returns:
+        A handle to the run, with no node running. The last point of its `validation_curve` is the final loss.
+
+    Raises:
+        TicketError: If `folder` holds a run with other settings, or one in which other nodes take part.
+        SpikemeshError: If training diverges.
+
+    Example:
+        >>> import spikemesh
+        >>> trial = spikemesh.train("runs/trial", preset="tiny", tokens=2048, on_progress=None)
+        >>> trial.validation_curve()[-1].num_tokens
+        2048
+    """
+    require_extras("node", "train")
+    from spikemesh.lm.train.data_parallel import dismiss, follow
+    from spikemesh.lm.worker import connect_ranks
+    from spikemesh.models.new_run import RunRequest
+    from spikemesh.models.trials.alone import describe_result, prepare_trial, train_alone
+    from spikemesh.models.trials.options import fill_from_trial
+
+    run_folder = RunFolder(Path(folder))
+    ranks = connect_ranks()
+    if ranks is not None and ranks.rank:
+        follow(ranks, Path(model) if model is not None and str(model).endswith(".py") else None)
+        return Run(run_folder, LANGUAGE_MODEL)
+    if seed is not None:
+        check_seed(seed)
+    location = None if data is None else join_locations(data)
+    check_dataset_exists(location)
+    request = RunRequest(
+        name=None if name is None else check_run_name(name),
+        model=None if model is None else str(model),
+        tokenizer=_to_path(tokenizer),
+        init_from=None if init_from is None else _get_path(init_from),
+        from_key=from_key,
+        data=location,
+        column=column,
+        accept_data=accept_data,
+        preset=preset,
+        overrides=with_budget(overrides, None if tokens is None else parse_tokens(tokens)),
+        seed=seed,
+    )
+    if like is not None:
+        request = fill_from_trial(request, _get_path(like))
+    arguments = {
+        "device": device,
+        "threads": threads,
+        "tensorboard": tensorboard and encode_path(Path(tensorboard)),
+        "wandb": wandb,
+    }
+    options = {option: value for option, value in arguments.items() if value is not None} | dict(options)
+    report = on_progress or (lambda _: None)
+    prepare_trial(run_folder, request, options, on_notice=_log_if_warning)
+    result = train_alone(run_folder, options, ranks=ranks, on_notice=_log_if_warning, on_progress=report)
+    if ranks is not None:
+        dismiss(ranks)
+    report(describe_result(result))
     return Run(run_folder, LANGUAGE_MODEL)
 
 
@@ -301,6 +403,15 @@ def join(
         keep_freed_memory()
     node = NodeThread(plan, on_event)
     return Run(node.folder, LANGUAGE_MODEL, node)
+
+
+def _log_if_warning(notice: Notice) -> None:
+    if notice.level in ("warning", "error"):
+        log_notice(notice)
+
+
+def _get_path(run: str | Path | Run) -> Path:
+    return run.path if isinstance(run, Run) else Path(run)
 
 
 def _to_path(path: str | Path | None) -> Path | None:

@@ -151,6 +151,7 @@ class Code(StrEnum):
     ROUND_DISCARDED = auto()
     TRAINING_RESUMED = auto()
     TRAINING_FINISHED = auto()
+    RESULT_READY = auto()
     RUN_REOPENED = auto()
     SETTINGS_CHANGED = auto()
     OWN_DATA_KEPT = auto()

@@ -167,7 +167,6 @@ def test_files_like_those_of_c4_get_a_warning_and_those_of_the_pile_are_refused(
         ("init new --preset tiny", "--column text"),
         ("init new --preset tiny --data a.txt --eval-data a.txt", "--column text"),
         ("init new --from storybook", "--column text"),
-        ("init new --from storybook", "--seed 0"),
         ("init new", "--accept-data"),
         ("init new --set", "train.muon_step_rms=0.1"),
         ("init new --set train.decay_ratio=0 --set", "train.min_lr_ratio=0.1"),

@@ -73,6 +73,7 @@ KINDS = {
     "status.json": UNUSED,
     "events*.jsonl": UNUSED,
     "metrics.jsonl": UNUSED,
+    "curves.jsonl": UNUSED,
     "members.json": UNUSED,
     "model_sample.json": UNUSED,
 }

@@ -231,7 +231,7 @@ class StepHook:
         self._learner.count_step(report.num_tokens)
         self._rounds.policy.note_step(self._worker.clock.monotonic_s() - self._step_start_s, report.num_tokens)
         self._estimate.count_step(report.num_tokens)
-        self._worker.record_step(report)
+        self._worker.record_step(report, self._count_ended_tokens() + self._learner.round_tokens)
 
     def sync(self) -> None:
         """Start the jobs that are due. Return when none is due, when one is still running, or when training is over."""

@@ -1,11 +1,13 @@
 """The policy of rounds: when a round ends, what its update holds, and where that update goes.
 
-`RoundPolicy` is the interface, and `MemberRounds` is the policy of members. `spikemesh.public` has the only other one.
+`RoundPolicy` is the interface, and `MemberRounds` is the policy of members. `LoneRounds` varies it for a worker
+without others, and `spikemesh.public` has the only further one.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import math
 from collections.abc import Callable
 from functools import partial
@@ -59,6 +61,8 @@ class RoundPolicy(Protocol):
     """
 
     num_fragments: int
+    expects_other_updates: bool = True
+    """Whether the merged weights can change in the middle of a round."""
 
     # --- Questions
 
@@ -209,3 +213,15 @@ class MemberRounds(RoundPolicy):
                 "`spikemesh config FOLDER --new-identity`."
             )
             self._node.events.emit(Notice.warning(Code.KEY_IN_USE, "another node uses this node's key", hint=hint))
+
+
+class LoneRounds(MemberRounds):
+    """The rounds of a worker that is offline. Traffic costs it nothing, so each update has all its changes."""
+
+    # A seal looks like new weights, and a rebase would round the live ones at a step that depends on timing.
+    expects_other_updates = False
+
+    def compute_update(
+        self, learner: Learner, snapshot: RoundSnapshot, records: RecordSet, save_state: SaveState
+    ) -> RoundResult:
+        return super().compute_update(learner, dataclasses.replace(snapshot, is_dense=True), records, save_state)

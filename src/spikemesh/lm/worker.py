@@ -13,6 +13,7 @@ Importing this module does not import torch.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -24,6 +25,7 @@ import msgspec
 
 from spikemesh.diloco.hook import StepHook, run_now
 from spikemesh.diloco.job_thread import JobThread
+from spikemesh.diloco.policy import LoneRounds, RoundPolicy
 from spikemesh.diloco.rounds.harm import HarmCheck
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.errors import GpuLost, InsufficientMemory, require_extras
@@ -38,8 +40,10 @@ from spikemesh.run.session import NodeSession
 from spikemesh.swarm.clock import make_low_priority_thread
 from spikemesh.swarm.crdt import UNCHANGED, Genesis, Settings
 from spikemesh.utils.progress import SILENT, Progress
+from spikemesh.utils.system.memory import keep_freed_memory
 from spikemesh.utils.system.power import is_on_battery, keep_awake
 from spikemesh.utils.system.supervisor import read_supervision
+from spikemesh.utils.units import quote_path
 
 if TYPE_CHECKING:
     from spikemesh.diloco.ranks import Ranks
@@ -133,6 +137,16 @@ class TrainingSetup:
 
     async def make_worker(self, session: NodeSession) -> Worker:
         return await make_worker(session, self)
+
+
+def connect_ranks() -> Ranks | None:
+    """Return the group of processes, if `torchrun` has started several."""
+    if "TORCHELASTIC_RUN_ID" not in os.environ or os.environ.get("WORLD_SIZE", "1") == "1":
+        return None
+    keep_freed_memory()
+    from spikemesh.lm.train.data_parallel import init_ranks
+
+    return init_ranks()
 
 
 def prepare_training(
@@ -238,14 +252,20 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     if session.last_dataset is not None and session.last_dataset.name == dataset.name:
         statistics = msgspec.structs.replace(session.last_dataset, num_bytes=dataset.num_bytes)
 
-    policy = None
-    if genesis.is_public:
+    policy: RoundPolicy | None = None
+    restart_hint = ""
+    if session.is_alone:
+        policy = LoneRounds(session.node)
+        restart_hint = f"Run `spikemesh train {quote_path(session.folder.path)}` to continue."
+    elif genesis.is_public:
         from spikemesh.lm.public import make_policy  # A private run does without `spikemesh.public`.
 
         policy = make_policy(session.node)
 
     has_similar_data = not config.data or session.node.admin is not None
-    harm = HarmCheck(session.node.ledger, has_similar_data=has_similar_data) if config.pause_on_harm else None
+    # A trial has no admin to wait for, and its loss may still recover. It goes on to its end, and reports that loss.
+    may_pause = config.pause_on_harm and not session.is_alone
+    harm = HarmCheck(session.node.ledger, has_similar_data=has_similar_data) if may_pause else None
 
     def check_loss(monitor: LossMonitor) -> None:
         with trainer.sharing.visiting():
@@ -268,6 +288,7 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
         close=follower.close,
         get_pause_reason=limits.get_pause_reason,
         policy=policy,
+        restart_hint=restart_hint,
         loss_unit=session.model.loss_unit,
         check_metrics=trainer.step.model.family.hooks.check_metrics,
         harm=harm,

@@ -45,7 +45,6 @@ from spikemesh.models.inheritance import PretrainedModel, inherit_options, load_
 from spikemesh.models.loading import find_model_folder, find_source_run
 from spikemesh.models.own_checkpoint import read_weights
 from spikemesh.models.own_options import load_own_preset
-from spikemesh.models.transformers.family import TransformersFamily
 from spikemesh.models.transformers.source import is_transformers_model, load_model_preset
 from spikemesh.notices import Notice
 from spikemesh.run.config.link import DEFAULT_GUESTS
@@ -59,7 +58,6 @@ from spikemesh.utils.progress import SILENT, Progress
 
 DEFAULT_NAME = "spikemesh"
 
-UNUSED_SEED = "a seed (--seed) has no effect, because the run starts from trained weights"
 UNUSED_TOKENIZER = "a tokenizer (--tokenizer) applies only to a model family of your own (--model FILE)"
 
 
@@ -80,13 +78,13 @@ class RunRequest:
     data: str | None
     column: str | None
     accept_data: bool
-    eval_data: str | None
+    eval_data: str | None = None
     preset: str | Path | None
     overrides: Mapping[str, object]
     seed: int | None
-    buckets: Sequence[str]
-    relay: str | None
-    public: bool | None
+    buckets: Sequence[str] = ()
+    relay: str | None = None
+    public: bool | None = None
     is_open: bool = False
     apply_at: str | None = None
     guests: int | None = None
@@ -168,8 +166,6 @@ def create_requested_run(
         raise ValueError("accepting a dataset (--accept-data) has no effect without one (--data)")
     source = request.init_from
     old_folder = None
-    if source is not None and request.seed is not None:
-        raise ValueError(UNUSED_SEED)
     if request.from_key is not None and (source is None or request.model is None):
         raise ValueError("a key (--from-key) applies only to a checkpoint (--from) of your own family (--model FILE)")
     if source is not None and request.model is None:
@@ -244,7 +240,7 @@ def create_requested_run(
 
 
 def _choose_network_options(request: RunRequest, *, public: bool) -> dict[str, object]:
-    """Return the requested options for the connection and the role of the founder's node, or raise `ValueError`."""
+    """Return the requested options for the connection, role and seed of the founder's node, or raise `ValueError`."""
     if not public and (request.guests, request.link, request.monthly_gb) != (None, None, None):
         raise ValueError("--guests, --link and --monthly-gb apply only to a public run (--public)")
     limits = {"link": request.link, "monthly-gb": request.monthly_gb}
@@ -255,6 +251,8 @@ def _choose_network_options(request: RunRequest, *, public: bool) -> dict[str, o
         options["relay"] = request.relay
     if not request.train:
         options["train"] = False
+    if request.seed is not None:
+        options["seed"] = request.seed
     return options
 
 
@@ -326,8 +324,6 @@ def _create_from_family(
     )
     refuse_unused_overrides(configs, request.overrides)
     _refuse_unused_guests(request, configs)
-    if request.seed is not None and isinstance(configs.family, TransformersFamily) and configs.model.pretrained:
-        raise ValueError(UNUSED_SEED)
     tensors = None
     if source is not None:
         checkpoint = open_files.enter_context(closing(open_checkpoint(source)))

@@ -100,7 +100,7 @@ def read_inherited_options(source: Path) -> dict[str, object]:
     """Return the options that a new run takes from a run's folder or a restore point. A model file has none.
 
     The buckets are left out, because they do not hold the new run. So is the seed, with which the new run would read
-    the old run's batches again.
+    the old run's batches again, and the folder for TensorBoard, in which the curves of both would mix.
     """
     folder = RunFolder(get_run_folder(source))
     if not folder.has_genesis:
@@ -108,6 +108,7 @@ def read_inherited_options(source: Path) -> dict[str, object]:
     options = get_changed_options(folder.read_config())
     options.pop("bucket", None)
     options.pop("seed", None)
+    options.pop("tensorboard", None)
     return options
 
 

@@ -38,6 +38,9 @@ scores/             The results of `spikemesh eval --tasks`, by the model's dige
 answering/          Locked while the model writes text for the dashboard or the public page.
 status.json         The node's statistics, updated twice a second.
 events.jsonl        The event log, rotated to events.older.jsonl at 8 MiB.
+curves.jsonl        The losses and other metrics of training, by the run's tokens.
+trial*              The options with which `spikemesh train` has created the run.
+wandb/              The files of Weights & Biases, if the node logs to it.
 metrics.jsonl       Samples of the statistics over time. This file and the next two are only for the dashboard.
 members.json        The run's members and their updates.
 model_sample.json   Text from the merged model, with its spikes.

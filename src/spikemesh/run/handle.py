@@ -139,7 +139,8 @@ class Run:
     def validation_curve(self) -> list[ValidationPoint]:
         """Return the merged model's losses on the run's validation set, as sealers have signed them, oldest first.
 
-        The last point follows a little after the end of training, if a sealer is running. An attached model has none.
+        On a sealer, the last point is that of the final model once `wait` has returned. Other nodes receive it a little
+        later. An attached model has none.
         """
         return list(describe_curve(read_records(self.path).curve))
 
@@ -172,6 +173,7 @@ class Run:
     def wait(self, timeout_s: float | None = None, *, on_progress: Callable[[str], None] | None = None) -> None:
         """Block until the run's budget is spent, and this node has stopped training.
 
+        On a sealer, such as the node that has created the run, it also waits for the final model's validation loss.
         The node keeps serving its peers until you call `leave()`. It trains again if the admin raises the budget, and
         you can then wait again. If an exception stopped the node, this method raises that exception. An interrupt, such
         as Ctrl-C, ends the wait but does not stop the node.

@@ -101,6 +101,8 @@ class JoinPlan:
     """The `Clock.boottime_s` from which a time limit counts, if an earlier process has started the node."""
     may_rest: bool = True
     """Whether the node waits for the next month at its limit of traffic, instead of raising `TrafficLimitReached`."""
+    is_alone: bool = False
+    """Whether the node opens no socket."""
 
 
 class _ConfigSaver:
@@ -153,9 +155,7 @@ def prepare_join(
         cleanup = FolderCleanup(run_folder)
     check_can_make_folder(run_folder.path)
     check_own_address(config.bind)
-    if config.tensorboard:
-        require_extras("tensorboard", what="logging to TensorBoard")
-        check_can_make_folder(decode_path(config.tensorboard))
+    check_loggers(config)
     if target.ticket is not None and contact is not None:
         # A saved ticket must not keep the node from starting, because only then can it read a corrected page.
         if contact.origin is None or contact.origin != run_folder.read_origin():
@@ -181,6 +181,15 @@ def prepare_join(
         cleanup=cleanup,
         check_run=check_run,
     )
+
+
+def check_loggers(config: NodeConfig) -> None:
+    """Raise unless the node can write the logs that its options ask for."""
+    if config.tensorboard:
+        require_extras("tensorboard", what="logging to TensorBoard")
+        check_can_make_folder(decode_path(config.tensorboard))
+    if config.wandb:
+        require_extras("wandb", what="logging to Weights & Biases")
 
 
 async def run_node(
@@ -288,6 +297,7 @@ async def _run_with_ticket(
             is_serving=True,
             deadline_s=deadline_s,
             meter=meter,
+            is_alone=plan.is_alone,
         ) as session:
             duties = "stores and forwards"
             if session.node.context.is_sealer:
@@ -370,6 +380,7 @@ async def _train(session: NodeSession, worker: Worker) -> None:
         records = node.ledger.records
         if records.budget_tokens is None or records.is_budget_spent:  # It may have been raised during the upload.
             node.events.emit(describe_finished(stats, session.folder.path))
+            await _report_final_model(session, worker)
         await worker.wait_until_unfinished()
         # A rollback wakes the worker in any case, so that it discards its state.
         if not node.ledger.records.is_budget_spent:
@@ -382,8 +393,19 @@ async def _follow(session: NodeSession) -> None:
     while True:
         await node.admission.wait_for(lambda: node.ledger.records.is_budget_spent)
         node.events.emit(describe_finished(session.write_status(None), session.folder.path))
+        await _report_final_model(session, None)
         await node.admission.wait_for(lambda: not node.ledger.records.is_budget_spent)
         _report_reopened(node)
+
+
+async def _report_final_model(session: NodeSession, worker: Worker | None) -> None:
+    """Wait until this node has scored the final model, if that is its role. `Run.wait` ends then."""
+    node = session.node
+    if node.scorer is not None:
+        await node.scorer.wait_for_final_point()
+    session.write_status(worker)
+    if node.ledger.records.budget_tokens is None or node.ledger.records.is_budget_spent:
+        node.events.emit(Notice.debug(Code.RESULT_READY, "this node has nothing left to train or to score"))
 
 
 def _report_reopened(node: Node) -> None:

@@ -172,7 +172,7 @@ class NodeThread:
         match event.code:
             case Code.NODE_STARTED | Code.RESTING if not self._started.done():  # A node may start several times.
                 self._started.set_result(None)
-            case Code.TRAINING_FINISHED if not self._trained.done():
+            case Code.RESULT_READY if not self._trained.done():
                 self._trained.set_result(None)
             case Code.RUN_REOPENED if self._trained.done() and self._trained.exception() is None:
                 self._trained = Future()

@@ -27,6 +27,7 @@ from spikemesh.run.folder import DAMAGED, RunFolder
 from spikemesh.run.model_functions import ModelFunctions
 from spikemesh.run.monitor.announcer import Announcer
 from spikemesh.run.monitor.collect import collect_statistics
+from spikemesh.run.monitor.curves.points import Point
 from spikemesh.run.monitor.relay import RelayMonitor
 from spikemesh.run.monitor.sealing import SealingMonitor
 from spikemesh.run.monitor.site_problems import read_site_problems
@@ -59,6 +60,9 @@ class Worker(Protocol):
     def statistics(self) -> WorkerStatistics:
         """Return the progress of training and its current problems."""
 
+    def take_points(self) -> list[Point]:
+        """Return the points of the curves that training has measured since the last call."""
+
     @property
     def dataset(self) -> DatasetStatistics | None:
         """How much of its dataset the worker has seen, or None if it does not know its dataset."""
@@ -83,6 +87,8 @@ class NodeSession:
     meter: TrafficMeter
     deadline_s: float | None
     """The value of `Clock.boottime_s()` at which the node stops. None means no time limit."""
+    is_alone: bool = False
+    """Whether the node has no network, as in `spikemesh train`."""
 
     def statistics(self, worker: Worker | None = None) -> NodeStatistics:
         return msgspec.structs.replace(
@@ -116,14 +122,19 @@ class NodeSession:
         return None if self.deadline_s is None else max(0.0, self.deadline_s - self.node.clock.boottime_s())
 
     def derive_data_seed(self, step: int = 0) -> int:
-        """Return a seed for the order of the training data, which differs between runs and between workers.
+        """Return a seed for the order of the training data, which differs between the workers of a swarm.
 
         It has 30 bits, so that adding a rank or a pass number to it cannot overflow int32.
 
         Args:
             step: The step at which a loop resumes, if that loop would otherwise start again at its first batch.
         """
-        digest = blake3(self.node.ledger.run_id + self.node.id + step.to_bytes(8)).digest(4)
+        genesis = self.node.ledger.genesis
+        if self.is_alone and not genesis.ancestry:
+            return 0
+        # Trials that continue the same weights read the same batches, but not those that the weights were trained on.
+        source = genesis.init_hash if self.is_alone else self.node.ledger.run_id + self.node.id
+        digest = blake3(source + step.to_bytes(8)).digest(4)
         return int.from_bytes(digest) >> 2
 
     def _get_hold(self) -> Notice | None:

@@ -62,7 +62,8 @@ from spikemesh.swarm.node import Node
 from spikemesh.swarm.store import Store
 from spikemesh.swarm.sync.bucket.backend import BucketBackend, BucketConfig
 from spikemesh.swarm.sync.bucket.client import BucketClient
-from spikemesh.swarm.transport import PeerAddress, RateLimiter, assume_stranger
+from spikemesh.swarm.transport import PeerAddress, RateLimiter, Transport, assume_stranger
+from spikemesh.swarm.transport.offline import OfflineTransport
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.files.atomic import discard
 from spikemesh.utils.units import format_duration, quote_path
@@ -110,6 +111,7 @@ async def open_node(
     is_serving: bool = False,
     deadline_s: float | None = None,
     meter: TrafficMeter | None = None,
+    is_alone: bool = False,
 ) -> AsyncIterator[NodeSession]:
     """Open the node in `folder` for the duration of an `async with` block.
 
@@ -128,6 +130,7 @@ async def open_node(
         deadline_s: The value of `Clock.boottime_s()` at which the node stops.
         meter: Counts the node's traffic, and raises `TrafficLimitReached` at its limit. Without it, as for one
             command, the traffic counts too, but has no limit.
+        is_alone: Whether the node opens no socket.
     """
     meter = meter or TrafficMeter(folder)
     origin = None if contact is None else contact.origin
@@ -165,10 +168,15 @@ async def open_node(
         if contact is not None and contact.invite is not None:
             folder.write_invite(contact.invite)
         identity = load_identity(folder) or Identity.load_or_create(folder.path)
-        relay = await _choose_relay(folder, config, contact, events)
+        relay = "none" if is_alone else await _choose_relay(folder, config, contact, events)
         relays = _resolve_relays(relay, config, contact, last_stats, events)
         rate_limiter = RateLimiter.from_mbit(config.max_mbit)
-        async with _listen(folder, config, contact, identity, relays, rate_limiter) as transport:
+        network: contextlib.AbstractAsyncContextManager[P2PTransport | OfflineTransport]
+        if is_alone:
+            network = contextlib.nullcontext(OfflineTransport(identity.id))
+        else:
+            network = _listen(folder, config, contact, identity, relays, rate_limiter)
+        async with network as transport:
             expected_run_id = folder.read_run_id() if contact is None else contact.run_id
             buckets = [open_bucket(url, expected_run_id, rate_limiter, folder.path) for url in config.bucket]
             meter.watch(partial(_count_traffic, transport, buckets))
@@ -230,6 +238,7 @@ async def open_node(
                 deadline_s=deadline_s,
                 meter=meter,
                 live_config=meter.config or LiveConfig(folder.path, config),
+                is_alone=is_alone,
             )
             _announce(session)
             try:
@@ -268,7 +277,7 @@ async def _listen(
         discard(folder.ticket_path)  # Do not mask the original error if the disk is full or read-only.
 
 
-def _count_traffic(transport: P2PTransport, buckets: Sequence[BucketClient]) -> int:
+def _count_traffic(transport: Transport, buckets: Sequence[BucketClient]) -> int:
     wire = transport.statistics()
     return wire.wire_sent_bytes + wire.wire_received_bytes + sum(bucket.num_moved_bytes for bucket in buckets)
 
@@ -298,7 +307,8 @@ def _add_buckets(node: Node, urls: Sequence[str], clients: Sequence[BucketClient
 
 def _announce(session: NodeSession) -> None:
     node = session.node
-    write_ticket(session.folder, node.transport.address)
+    if not session.is_alone:
+        write_ticket(session.folder, node.transport.address)
     # The ticket is a secret, so no event contains it.
     run_id = node.ledger.run_id.hex()
     relay = str(session.relay.relays) or None

@@ -21,7 +21,7 @@ MAX_EVENTS_PER_CODE = 20
 """Maximum number of events with one code per period, across all peers."""
 MAX_TRACKED_TOPICS = 4096
 """Maximum number of (code, subject) pairs whose rate is tracked. The least recently used is forgotten first."""
-UNLIMITED_CODES = frozenset({Code.TRAINING_FINISHED, Code.RUN_REOPENED, Code.SETTINGS_CHANGED})
+UNLIMITED_CODES = frozenset({Code.RESULT_READY, Code.RUN_REOPENED, Code.TRAINING_FINISHED, Code.SETTINGS_CHANGED})
 """`Run.wait` follows the first two, so it would hang or return early if one were dropped. Each change of the settings
 is announced only once."""
 

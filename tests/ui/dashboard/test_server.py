@@ -16,6 +16,7 @@ import pytest
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
+from tensorboard.util.tensor_util import make_ndarray
 
 import spikemesh
 from spikemesh.errors import SpikemeshError
@@ -26,6 +27,7 @@ from spikemesh.ui.dashboard.server import MAX_CONNECTIONS, _list_ports
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.units import nats_to_bits
 from testbed.hang import HANG_S
+from tests.support.budget import TINY_ROUND
 from tests.ui.cli.conftest import Run
 from tests.ui.dashboard.conftest import NUM_ROUNDS
 from tests.ui.demo.statistics import make_statistics, make_troubled_sealing
@@ -157,4 +159,7 @@ def test_tensorboard_reads_the_final_loss(finished_run: Path) -> None:
     step, loss = [(step, value) for step, value in values if value.tag == "loss/held_out_bits_per_byte"][-1]
     volunteer = spikemesh.open(finished_run).statistics().worker
     assert volunteer is not None and volunteer.held_out_loss is not None
-    assert (step, loss.tensor.float_val[0]) == (NUM_ROUNDS, pytest.approx(nats_to_bits(volunteer.held_out_loss)))
+    assert (step, make_ndarray(loss.tensor).item()) == (
+        NUM_ROUNDS * TINY_ROUND,
+        pytest.approx(nats_to_bits(volunteer.held_out_loss)),
+    )

@@ -17,13 +17,17 @@ class StepReport:
         loss: The training loss, if the loop knows it.
         num_tokens: The number of tokens in the batch.
         num_bytes: The size of their text, if the loop knows it.
-        metrics: Any further numbers to show, by a name in snake case.
+        metrics: Any further numbers to show, by a name in snake case. A name such as `spike_rate/LAYER`, which has a
+            group, appears only in the curves.
+        gradient_norm: The norm before clipping.
     """
 
     loss: float | None
     num_tokens: int
     num_bytes: int = 0
     metrics: Mapping[str, float] = field(default_factory=dict)
+    learning_rate: float | None = None
+    gradient_norm: float | None = None
 
 
 class Participation(NamedTuple):

@@ -77,11 +77,21 @@ class _Rise(NamedTuple):
 class LossMonitor:
     """Measures the merged model for one worker. Use it in the threads of the training loop, one call at a time.
 
+    Args:
+        on_loss: Receives each finite loss, with the records of the weights that have it.
+
     Attributes:
         losses: This session's measurements, oldest first.
     """
 
-    def __init__(self, node: Node, folder: Path, loss_unit: LossUnit) -> None:
+    def __init__(
+        self,
+        node: Node,
+        folder: Path,
+        loss_unit: LossUnit,
+        on_loss: Callable[[float, RecordSet], None] = lambda *_: None,
+    ) -> None:
+        self._on_loss = on_loss
         self._node = node
         self._unit = loss_unit
         self._path = folder / FILE_NAME
@@ -140,6 +150,7 @@ class LossMonitor:
             self._initial_loss = initial_loss
             self._best = self._load_best()
         self.losses = downsample_losses((*self.losses, LossPoint(records.num_visible, loss)))
+        self._on_loss(loss, records)
 
         best = self._best
         if best is None or loss < best.loss or not best.is_comparable(records):

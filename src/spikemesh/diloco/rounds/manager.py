@@ -202,7 +202,8 @@ class RoundManager:
     @property
     def is_rebase_due(self) -> bool:
         """Whether training should take new merged weights in the middle of a round."""
-        return self.has_new_weights and self._node.clock.monotonic_s() >= self._next_rebase_s
+        is_time = self.policy.expects_other_updates and self._node.clock.monotonic_s() >= self._next_rebase_s
+        return is_time and self.has_new_weights
 
     def _get_run_pause_reason(self) -> Notice | None:
         reason = find_role_pause(self._node.role, self._folder, is_public=self._ledger.genesis.is_public)

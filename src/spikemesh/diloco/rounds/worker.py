@@ -19,12 +19,14 @@ from typing import Any, NamedTuple, TypeVar
 
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.policy import MemberRounds, RoundPolicy
+from spikemesh.diloco.rounds.curve_points import CurvePoints
 from spikemesh.diloco.rounds.harm import HarmCheck
 from spikemesh.diloco.rounds.held_out_loss import MIN_CHECK_PERIOD_S, Evaluate, LossMonitor
 from spikemesh.diloco.rounds.manager import LoopState, RoundManager
 from spikemesh.diloco.rounds.throughput import ThroughputMeter
 from spikemesh.errors import DuplicateKey
 from spikemesh.notices import Code, Notice
+from spikemesh.run.monitor.curves.points import Point
 from spikemesh.run.monitor.statistics import DatasetStatistics, WorkerStatistics
 from spikemesh.swarm.node import Node
 from spikemesh.utils.coordinates import Vector
@@ -52,7 +54,9 @@ class _StepTotals:
         self.num_tokens += report.num_tokens
         self.num_bytes += report.num_bytes
         # JSON cannot hold a number that is not finite.
-        self.metrics = {name: value for name, value in report.metrics.items() if math.isfinite(value)}
+        self.metrics = {
+            name: value for name, value in report.metrics.items() if math.isfinite(value) and "/" not in name
+        }
         if report.loss is None:
             return
         self.is_loss_finite = math.isfinite(report.loss)
@@ -133,7 +137,9 @@ class Worker:
         self._round_start = _RoundStart()
         self._next_measurement_tokens = 0
         self._throughput = ThroughputMeter()
-        self.loss_monitor = LossMonitor(node, folder, loss_unit)
+        self._curves = CurvePoints(loss_unit)
+        self._num_run_tokens = 0
+        self.loss_monitor = LossMonitor(node, folder, loss_unit, self._curves.add_held_out_loss)
         self._get_pause_reason = get_pause_reason
         self._check_loss = check_loss
         self._check_metrics = check_metrics
@@ -213,6 +219,9 @@ class Worker:
             notices=tuple(self._find_notices()),
             restart_hint=self._restart_hint,
         )
+
+    def take_points(self) -> list[Point]:
+        return self._curves.take()
 
     def _estimate_remaining_s(self) -> float | None:
         records = self.rounds.newest_records
@@ -302,18 +311,25 @@ class Worker:
         records = self.rounds.newest_records
         return records.num_tokens - records.count_credit(self._node.id).num_tokens
 
-    def record_step(self, report: StepReport) -> None:
+    def record_step(self, report: StepReport, num_run_tokens: int) -> None:
+        """Record a step, after which the run has `num_run_tokens`, including this worker's unpublished ones."""
         self._totals.add(report)
         if self._harm is not None:
             self._harm.record_step(self._totals.loss, self._check_metrics(self._totals.metrics))
+        self._num_run_tokens = num_run_tokens
+        self._curves.add_step(report, self.rounds.newest_records, num_run_tokens)
 
     def end_round(self) -> None:
         """Record the speed of training since `start_round`."""
         start = self._round_start
         totals = self._totals
+        num_tokens = totals.num_tokens - start.num_tokens
+        duration_s = self._node.clock.monotonic_s() - start.time_s
+        if num_tokens and duration_s > 0:
+            self._curves.add_speed(num_tokens / duration_s, self._num_run_tokens)
         self._throughput.record_round(
-            num_tokens=totals.num_tokens - start.num_tokens,
+            num_tokens=num_tokens,
             num_bytes=totals.num_bytes - start.num_bytes,
             num_other_tokens=max(0, self._count_other_tokens() - start.num_other_tokens),
-            duration_s=self._node.clock.monotonic_s() - start.time_s,
+            duration_s=duration_s,
         )

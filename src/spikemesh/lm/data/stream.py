@@ -135,6 +135,9 @@ class SpanStream:
         span_sequences: The number of sequences of a span. A piece with less text has shorter spans.
         seed: This worker's seed.
         position: Where to continue. If the dataset has changed since, a new epoch starts.
+
+    Attributes:
+        is_repeatable: Set this to wait for those downloads, so that the seed alone decides the order.
     """
 
     def __init__(
@@ -152,6 +155,7 @@ class SpanStream:
         self.seq_len = seq_len
         self._span_sequences = span_sequences
         self._seed = seed
+        self.is_repeatable = False
         if position is None:
             position = Position(dataset=pieces.id)
         elif position.dataset != pieces.id or max(position.open_pieces, default=0) >= len(pieces):
@@ -184,7 +188,7 @@ class SpanStream:
             if self._open and not self._wants_piece():
                 break
             # The first spans of an epoch would all come from one piece if they did not wait for the others.
-            if self._open and self._num_spans > 0 and not self._loading.done():
+            if self._open and self._num_spans > 0 and not (self.is_repeatable or self._loading.done()):
                 break
             if not wait([self._loading], timeout_s).done:
                 return False

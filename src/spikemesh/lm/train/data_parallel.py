@@ -5,8 +5,8 @@ every rank computes the gradient of its share of the rows, and rank 0 receives t
 DDP's all-reduce. Unlike with the DDP wrapper, each rank can repeat its backward pass after running out of memory or
 overflowing fp16. The other ranks also need no code for merging, resuming or rolling back.
 
-The other ranks wait in `follow` for rank 0's messages: `_Setup` builds the model, `_Step` computes a gradient, and
-`_Reset` forgets the recurrent state that is carried between steps.
+The other ranks wait in `follow` for rank 0's messages: `_Setup` builds the model, `_Step` computes a gradient,
+`_Reset` forgets the recurrent state that is carried between steps, and `_Done` lets them return.
 """
 
 from __future__ import annotations
@@ -54,11 +54,19 @@ class _Reset(msgspec.Struct, tag=True):
     pass
 
 
+class _Done(msgspec.Struct, tag=True):
+    pass
+
+
+_Message = _Setup | _Step | _Reset | _Done
+
+
 def init_ranks() -> Ranks:
     """Connect to the other processes that `torchrun` has started. This does not use a GPU yet."""
     # Windows has no NCCL. gloo also accepts CUDA tensors, which it sends through the CPU.
     can_use_nccl = torch.cuda.is_available() and dist.is_nccl_available()
-    dist.init_process_group("cpu:gloo,cuda:nccl" if can_use_nccl else "gloo")
+    if not dist.is_initialized():
+        dist.init_process_group("cpu:gloo,cuda:nccl" if can_use_nccl else "gloo")
     return Ranks()
 
 
@@ -106,7 +114,7 @@ def _check_other_ranks(ranks: Ranks) -> None:
 
 
 def follow(ranks: Ranks, model_file: Path | None = None) -> None:
-    """On a rank other than 0, compute gradients until the process of rank 0 ends.
+    """On a rank other than 0, compute gradients until rank 0 calls `dismiss`, or its process ends.
 
     Raises:
         SpikemeshError: A rank cannot train, for example because it has no GPU of its own, or one that disagrees with
@@ -114,8 +122,10 @@ def follow(ranks: Ranks, model_file: Path | None = None) -> None:
     """
     while True:
         try:
-            message: _Setup | _Step | _Reset = ranks.receive(_Setup | _Step | _Reset)  # type: ignore[arg-type]
+            message: _Message = ranks.receive(_Message)  # type: ignore[arg-type]
         except RuntimeError:  # gloo has no particular exception for a closed connection.
+            return
+        if isinstance(message, _Done):
             return
         if isinstance(message, _Setup):
             with _share_errors(ranks):
@@ -126,6 +136,11 @@ def follow(ranks: Ranks, model_file: Path | None = None) -> None:
             step.follow()
         else:
             step.reset()
+
+
+def dismiss(ranks: Ranks) -> None:
+    """On rank 0, let the other ranks return from `follow`."""
+    ranks.send(_Done())
 
 
 def _build(ranks: Ranks, setup: _Setup) -> DataParallelStep:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
@@ -85,6 +86,15 @@ def seeded(seed: int) -> Iterator[None]:
     """Create tensors on the CPU from this seed, and restore torch's random state afterward."""
     with torch.random.fork_rng(devices=[]), torch.device("cpu"):
         torch.default_generator.manual_seed(seed)
+        yield
+
+
+@contextmanager
+def seeded_step(seed: int, step: int) -> Iterator[None]:
+    """Draw a step's random numbers, such as those of dropout, from the seed. Restore torch's random state afterward."""
+    # Another thread that builds a module, in order to score it, would draw from the same generator.
+    with MODULE_LOCK, torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(int(np.random.SeedSequence([seed, step]).generate_state(1)[0]))
         yield
 
 

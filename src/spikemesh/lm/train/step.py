@@ -108,7 +108,14 @@ class TrainingStep:
         num_bytes = family.tokenizer.count_bytes(targets)
         loss_per_byte = result.loss.item() * targets.size / max(1, num_bytes)
         loss = None if np.all(targets < 0) else loss_per_byte  # A batch may hold nothing but prompts.
-        return StepReport(loss=loss, num_tokens=targets.size, num_bytes=num_bytes, metrics=metrics)
+        return StepReport(
+            loss=loss,
+            num_tokens=targets.size,
+            num_bytes=num_bytes,
+            metrics=metrics,
+            learning_rate=lr,
+            gradient_norm=float(norm),
+        )
 
     def run_next(self, batches: BatchStream, lr: float) -> StepReport:
         """Take one step on the next of the `batches`."""

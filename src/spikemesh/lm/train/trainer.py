@@ -11,6 +11,7 @@ Shape letters: A is the number of trainable parameters.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -41,6 +42,7 @@ from spikemesh.lm.train.evaluation import evaluate_loss
 from spikemesh.lm.train.failures import explain_out_of_memory
 from spikemesh.lm.train.gpu.sharing import DeviceSharing, SharingOptions
 from spikemesh.lm.train.memory import tune_allocator
+from spikemesh.lm.train.modules import seeded_step
 from spikemesh.lm.train.step import DeviceModel, TrainingStep
 from spikemesh.notices import Notice
 from spikemesh.swarm.codec import Tensors
@@ -60,13 +62,20 @@ FOREGROUND_DEVICES = ("cpu", "mps")
 
 
 def stream_batches(
-    text: Text | Pieces, tokenizer: TextTokenizer, config: TrainConfig, *, seed: int, position: Position | None = None
+    text: Text | Pieces,
+    tokenizer: TextTokenizer,
+    config: TrainConfig,
+    *,
+    seed: int,
+    position: Position | None = None,
+    is_repeatable: bool = False,
 ) -> BatchStream:
     """Return the batches that a worker with this seed reads of a text in memory, or of a dataset."""
     pieces = TextPieces(text) if isinstance(text, np.ndarray | ConcatenatedText) else text
     spans = SpanStream(
         pieces, tokenizer, seq_len=config.seq_len, span_sequences=config.tbptt_sequences, seed=seed, position=position
     )
+    spans.is_repeatable = is_repeatable
     return BatchStream(spans, config.batch_size)
 
 
@@ -93,6 +102,8 @@ class Trainer(LocalModel):
         in_background: Whether the outer optimizer works on a copy of the weights in main memory, instead of on the
             model itself. By default it does if the device has memory of its own, and the plan allows it.
         sharing: What the trainer leaves of its device to other programs.
+        is_alone: Whether no other worker can join. On a CPU, the seed then decides every step, even if that means
+            waiting for a download.
 
     Attributes:
         step: Takes the training steps.
@@ -125,13 +136,17 @@ class Trainer(LocalModel):
         scratch_folder: Path | None = None,
         in_background: bool | None = None,
         sharing: SharingOptions | None = None,
+        is_alone: bool = False,
     ) -> None:
         tune_allocator(family.num_parameters)
         plan = plan or DevicePlan(micro_batch=train_config.batch_size)
         self.train_config = train_config
         self._seed = seed
+        self._is_repeatable = is_alone and plan.device == "cpu"
         # This starts a download, which then overlaps with building the model.
-        self.batches = stream_batches(text, family.tokenizer, train_config, seed=seed, position=position)
+        self.batches = stream_batches(
+            text, family.tokenizer, train_config, seed=seed, position=position, is_repeatable=self._is_repeatable
+        )
         self.data_wait_s = 0.0
         with explain_out_of_memory():
             self.model = load_module(family, initial_weights)
@@ -144,7 +159,7 @@ class Trainer(LocalModel):
         self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
         # The optimizer can use another beta1 when other workers train too (`in_swarm`), which matters most in the first
         # round. We learn only after that round whether other workers exist, so assume that they do.
-        self.step.optimizer.in_swarm = True
+        self.step.optimizer.in_swarm = not is_alone
 
         if in_background is None:
             in_background = plan.device not in FOREGROUND_DEVICES and plan.allows_mirror
@@ -181,7 +196,9 @@ class Trainer(LocalModel):
         """Train on another dataset from the next step on."""
         tokenizer = self.step.model.family.tokenizer
         position = self.batches.position
-        self.batches = stream_batches(text, tokenizer, self.train_config, seed=self._seed, position=position)
+        self.batches = stream_batches(
+            text, tokenizer, self.train_config, seed=self._seed, position=position, is_repeatable=self._is_repeatable
+        )
 
     def run(
         self,
@@ -242,7 +259,8 @@ class Trainer(LocalModel):
             progress: The fraction of the budget that the swarm has trained, from 0 to 1. It sets the learning rate.
         """
         lr = self.train_config.compute_lr(progress, self._last_lr)
-        with self.sharing.stepping():
+        randomness = seeded_step(self._seed, self.learner.step) if self._is_repeatable else nullcontext()
+        with self.sharing.stepping(), randomness:
             report = self.step.run_next(self.batches, lr)
         self._last_lr = lr
         self._round_lr += lr

@@ -163,6 +163,7 @@ class SpikingHooks(FamilyHooks):
             yield metrics
         if rates:
             metrics["spike_rate"] = average_rates(module, rates)
+            metrics |= {f"spike_rate/{name}": rate for name, rate in rates.items()}
 
     def check_metrics(self, metrics: Mapping[str, float]) -> Iterator[Notice]:
         rate = metrics.get("spike_rate")

@@ -99,6 +99,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
     restore_gb: Annotated[float, Meta(description="disk budget for restore points, in GB", ge=0, le=MAX_KEEP_GB)] = 6.0
     dashboard: Annotated[bool, Meta(description="false: `join` serves no dashboard")] = True
     tensorboard: Annotated[str, Meta(description="folder to write TensorBoard logs to")] = ""
+    wandb: Annotated[str, Meta(description="project of Weights & Biases to log to", pattern=r"^[^/\\#?%:]{0,128}$")] = (
+        ""
+    )
 
     def with_options(self, options: Mapping[str, object]) -> NodeConfig:
         """Return a copy with `options` applied. New buckets are added to the existing ones.

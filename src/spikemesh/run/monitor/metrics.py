@@ -1,14 +1,12 @@
-"""The numbers that a node exports to Prometheus and TensorBoard, named by the Prometheus conventions."""
+"""The numbers that a node exports to Prometheus and to its loggers, named by the Prometheus conventions."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import NamedTuple
 
 from spikemesh.run.monitor import health
 from spikemesh.run.monitor.statistics import NodeStatistics
-from spikemesh.utils.files.os_errors import os_errors
 
 
 class Metric(NamedTuple):
@@ -82,36 +80,3 @@ def _iter_sealing_metrics(stats: NodeStatistics) -> Iterator[tuple[str, float, s
     yield "sealing_stalled", int(is_stalled), "1 if no node that may seal is reachable, or a seal is long overdue."
     yield "sealing_findings", len(health.list_findings(stats)), "Decisions of the admin that lack their full effect."
     yield "sealing_wrong_sum", int(bool(sealing.wrong_sum_signer)), "1 if the model is not the sum of its updates."
-
-
-class TensorBoardWriter:
-    """Writes the metrics as TensorBoard scalars.
-
-    The step is the run's number of updates, so that the curves of all nodes line up, also across restarts. It includes
-    retracted updates, because TensorBoard discards data if the step decreases.
-
-    Raises:
-        StoreError: If `folder` cannot be written.
-    """
-
-    def __init__(self, folder: Path) -> None:
-        from tensorboard.summary import Writer
-
-        with os_errors("writing to", folder):
-            self._writer = Writer(str(folder))
-        self._step = -1
-        self._measured_losses: tuple[object, ...] = ()
-
-    def write(self, stats: NodeStatistics) -> None:
-        """Write all metrics, if there is a new update or a new loss of the merged model since the last call."""
-        # The merged model is measured after its newest update has arrived, and no further update follows the last one.
-        measured_losses = (stats.worker and stats.worker.held_out_loss, stats.validation_curve[-1:])
-        if stats.num_records > self._step or measured_losses != self._measured_losses:
-            self._step = max(self._step, stats.num_records)
-            self._measured_losses = measured_losses
-            for name, value, _ in list_metrics(stats):
-                self._writer.add_scalar(name.replace("_", "/", 1), value, self._step, wall_time=stats.time_s)
-            self._writer.flush()
-
-    def close(self) -> None:
-        self._writer.close()

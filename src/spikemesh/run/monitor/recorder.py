@@ -1,7 +1,7 @@
 """Save what the dashboard shows while a node runs: its metrics log, the run's members and samples from the model.
 
 The dashboard reads only the files in a node's folder. `run/join.py` starts one `Recorder` per node, which writes
-`metrics.jsonl`, `members.json` and `model_sample.json`.
+`metrics.jsonl`, `curves.jsonl`, `members.json` and `model_sample.json`.
 
 None of this is essential, so an error is logged and does not stop the node.
 """
@@ -20,11 +20,10 @@ import msgspec
 from spikemesh.errors import SpikemeshError
 from spikemesh.notices import Code, Level, Notice
 from spikemesh.run.admin.history import list_members
-from spikemesh.run.config.node_config import decode_path
 from spikemesh.run.monitor import members, model_sample
 from spikemesh.run.monitor.agreement import AgreementTracker
+from spikemesh.run.monitor.curves.recorder import CurveRecorder
 from spikemesh.run.monitor.members import MemberList, read_json
-from spikemesh.run.monitor.metrics import TensorBoardWriter
 from spikemesh.run.monitor.metrics_log import MetricsLogWriter
 from spikemesh.run.session import NodeSession, Worker
 from spikemesh.swarm.crdt import RecordSet, Replica
@@ -40,7 +39,7 @@ MAX_CPU_FRACTION = 0.01
 
 
 class Recorder:
-    """Records a running node, and also logs to TensorBoard if its options ask for that."""
+    """Records a running node, and also logs to TensorBoard and to Weights & Biases if its options ask for that."""
 
     def __init__(self, session: NodeSession, worker: Worker | None) -> None:
         folder = session.folder.path
@@ -50,10 +49,7 @@ class Recorder:
         self._get_statistics = partial(session.statistics, worker)
         self._metrics_log = MetricsLogWriter(folder)
         self._agreement = AgreementTracker(session.node)
-        self._tensorboard: TensorBoardWriter | None = None
-        if session.config.tensorboard:
-            with self._logging_errors("the TensorBoard log", "warning"):
-                self._tensorboard = TensorBoardWriter(decode_path(session.config.tensorboard))
+        self._curves = CurveRecorder(session, worker, self._logging_errors)
         self._member_list = read_json(folder / members.FILE_NAME, MemberList) or MemberList()
         self._refused_before = Counter(self._member_list.num_refused)
         self._listed_digest = b""  # These two hashes identify the records and the model that were last saved.
@@ -63,6 +59,7 @@ class Recorder:
         """Record until canceled, and then save the final state."""
         try:
             async with asyncio.TaskGroup() as group:
+                group.create_task(_time_in_thread(self._curves.open_loggers))
                 group.create_task(_repeat(self._refresh_member_list, MEMBERS_PERIOD_S))
                 if self._node.ledger.num_coordinates <= model_sample.MAX_PARAMETERS:
                     group.create_task(_repeat(self._refresh_model_sample, MODEL_PERIOD_S))
@@ -72,17 +69,13 @@ class Recorder:
         finally:
             self._save_statistics()
             self._save_member_list(self._node.ledger.records, self._start_member_list())
-            if self._tensorboard is not None:
-                with self._logging_errors("the TensorBoard log"):
-                    self._tensorboard.close()
+            self._curves.close()
 
     def _save_statistics(self) -> None:
         stats = self._get_statistics()
         with self._logging_errors("the metrics log"), skip_if_in_use():
             self._metrics_log.append(stats, self._agreement.sample())
-        if self._tensorboard is not None:
-            with self._logging_errors("the TensorBoard log"):
-                self._tensorboard.write(stats)
+        self._curves.record(stats)
 
     async def _refresh_member_list(self) -> float:
         records = self._node.ledger.records

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from spikemesh.errors import SpikemeshError
+from spikemesh.errors import ModerationError, SpikemeshError
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec.curve import is_valid_loss, sign_point
 from spikemesh.swarm.crdt.manifest import CurvePoint, get_scored_tokens
@@ -84,24 +84,32 @@ class Scorer:
         self._scored_tokens = 0
         self._scored_at_s = context.clock.monotonic_s()  # When this node first saw the point with those tokens.
         self._last_cpu_s = 0.0
+        self._is_failing = False
 
     async def run(self) -> None:
         """Add points to the curve until canceled."""
         context = self._context
         await context.has_started.wait()
-        is_failing = False
         while True:
             await self._wait_for_turn()
             try:
                 with contextlib.suppress(_Stopped):
                     await self._add_point()
-                is_failing = False
+                self._is_failing = False
             except (SpikemeshError, OSError, MemoryError, RuntimeError) as error:  # torch raises no MemoryError.
-                if not is_failing:  # The cause usually lasts, and one warning is enough.
+                if not self._is_failing:  # The cause usually lasts, and one warning is enough.
                     action = "score the model for the validation curve"
                     context.events.emit(Notice.failure(Code.SCORING_FAILED, action, str(error) or "out of memory"))
-                is_failing = True
+                self._is_failing = True
                 await context.clock.sleep(RETRY_S)
+
+    async def wait_for_final_point(self) -> None:
+        """While the budget is spent, wait until the curve has the current model, unless this node cannot score it."""
+        while self._ledger.records.is_budget_spent and self._is_due() and not self._is_failing:
+            await self._context.clock.sleep(POLL_S)
+        if self._sealer.curve != self._ledger.records.curve:
+            with contextlib.suppress(ModerationError):  # The sealer's own attempt reports that.
+                await self._sealer.seal()
 
     async def _wait_for_turn(self) -> None:
         """Wait until a point is due, this node has rested, and the sealers before it have had time to add the point."""

@@ -26,6 +26,7 @@ from spikemesh.ui.cli.render.text import escape_lines, escape_name
 from spikemesh.ui.cli.streams import prepare_streams, translate_os_error
 
 SECTIONS = {
+    "Train alone": ("train",),
     "Train together": ("demo", "plan", "init", "join", "ticket", "site", "admin"),
     "Manage a node": ("status", "dashboard", "pause", "resume", "stop", "config", "recover"),
     "Use a model": ("generate", "eval", "export"),

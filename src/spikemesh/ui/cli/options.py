@@ -75,6 +75,10 @@ FOLDER_ARGUMENT: Any = typer.Argument(
 NODE_ARGUMENT: Any = typer.Argument(
     metavar="[FOLDER]", help="The node's folder. Default: the one that `spikemesh join TICKET` has chosen."
 )
+NODES_ARGUMENT: Any = typer.Argument(
+    metavar="[FOLDER]...",
+    help="The node's folder, or several to compare. Default: the one that `spikemesh join TICKET` has chosen.",
+)
 MODEL_HELP = (
     "A node's folder to use its current model, a restore point, a model file, an exported folder, any causal language "
     "model of Hugging Face transformers as a folder or as hf:OWNER/NAME, or `storybook` for the shipped model."
@@ -116,6 +120,11 @@ FAMILY_OPTION = typer.Option(
     metavar="MODEL",
     help="The model: hf:OWNER/NAME or a local folder of Hugging Face transformers, a Python file that defines a model "
     "family, or the name of an installed family. Default: spiking.",
+)
+LIKE_OPTION = typer.Option(
+    metavar="TRIAL",
+    help="Take the model, the dataset, the settings and the seed of a folder from `spikemesh train`, but not its "
+    "trained weights. Other options replace these.",
 )
 SET_OPTION = typer.Option(
     "--set", metavar="NAME=VALUE", help="Override a preset value, such as model.d_model=256. Can be repeated."

@@ -6,6 +6,7 @@ so its cost does not grow with the run, and it also works while the node is stop
     state: Reads those files, and turns them into the JSON that the page displays.
     volunteer: Says in plain words what the node is doing, for the page's first view.
     page: Assembles one HTML document from `static/`.
+    comparison: Reads the state of another page, which compares several runs.
     report: Embeds the state in that document.
     public: Renders another static page, with which a public run recruits volunteers.
     server: Streams changes of the state as server-sent events, and serves Prometheus metrics.

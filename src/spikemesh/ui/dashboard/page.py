@@ -16,13 +16,14 @@ SCRIPTS = ("vendor/uPlot.iife.min.js", "format.js", "charts.js")
 STYLES = ("vendor/uPlot.min.css", "dashboard.css")
 PAGES = {
     "dashboard": ("index.html", (*SCRIPTS, "volunteer.js", "door.js", "dashboard.js"), STYLES),
+    "comparison": ("comparison.html", (*SCRIPTS, "comparison.js"), STYLES),
     "public": ("public.html", (*SCRIPTS, "public.js"), (*STYLES, "public.css")),
 }
 """The template, the scripts and the styles of each page."""
 
 
 def render_page(state: State | None = None, name: str = "dashboard", **texts: str) -> str:
-    """Return the page with `state` embedded. Without a state, the page subscribes to `events` for it.
+    """Return the page with `state` embedded. Without a state, the page asks its server for it.
 
     `texts` fill further fields of the template, for readers that run no script, such as link previews.
 

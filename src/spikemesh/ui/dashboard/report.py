@@ -7,6 +7,7 @@ address is removed first: the hints of notices and events, and all events that a
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -17,6 +18,7 @@ from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.merged_weights import read_merged_weights, read_records
 from spikemesh.run.monitor.model_sample import MAX_PARAMETERS, ModelSample
+from spikemesh.ui.dashboard.comparison import list_folders, read_comparison
 from spikemesh.ui.dashboard.page import render_page
 from spikemesh.ui.dashboard.public_samples import has_public_data
 from spikemesh.ui.dashboard.state import LoggedEvent, StateReader, clean_sample
@@ -68,14 +70,16 @@ SHAREABLE_EVENTS = frozenset(
 """The events whose messages contain no path, URL or network address."""
 
 
-def write_report(folder: str | Path, out: str | Path, *, with_sample: bool | None = None) -> None:
+def write_report(
+    folder: str | Path | Sequence[str | Path], out: str | Path, *, with_sample: bool | None = None
+) -> None:
     """Write the dashboard of the node in `folder` to the HTML file `out`, whether or not the node is running.
 
     The file needs no server and no internet access. It is meant to be shared, so it has no ticket, path, URL or network
     address. It does have the members' names and public keys.
 
     Args:
-        folder: The node's folder.
+        folder: The node's folder, or several whose curves to compare.
         out: The file to write. An existing file is replaced.
         with_sample: Whether to include text from the model, which may repeat its training data. By default, that is
             included only if the dataset is public, and this node has none of its own.
@@ -84,8 +88,12 @@ def write_report(folder: str | Path, out: str | Path, *, with_sample: bool | Non
         TicketError: If `folder` does not hold a run.
         StoreError: If the folder is damaged, or `out` cannot be written.
     """
-    run = RunFolder.open_existing(Path(folder))
+    folders = list_folders(folder)
+    run = RunFolder.open_existing(folders[0])
     check_writable(Path(out))
+    if len(folders) > 1:
+        write_file_atomic(Path(out), render_page(read_comparison(folders, is_shared=True), "comparison").encode())
+        return
     if with_sample is None:
         with_sample = not run.read_config().data and has_public_data(run, read_records(run.path).roster)
     state = StateReader(run.path).read()

@@ -17,7 +17,7 @@ import re
 import socket
 import threading
 import zlib
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -36,6 +36,7 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.run.config.parsing import check_bind
 from spikemesh.run.monitor.metrics import list_metrics
 from spikemesh.ui.dashboard.access import is_loopback, refuse_reading
+from spikemesh.ui.dashboard.comparison import list_folders, read_comparison
 from spikemesh.ui.dashboard.controls import list_control_routes
 from spikemesh.ui.dashboard.page import render_page
 from spikemesh.ui.dashboard.state import State, StateReader, find_changes
@@ -63,11 +64,14 @@ HEADERS = [
 
 
 @contextlib.contextmanager
-def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | None = None) -> Iterator[str]:
+def serve_dashboard(
+    folder: str | Path | Sequence[str | Path], bind: str | None = None, token: str | None = None
+) -> Iterator[str]:
     """Serve the dashboard of the node in `folder` from a background thread, and yield its URL.
 
     Args:
-        folder: The node's folder. The node may be stopped, or run in this or another process.
+        folder: The node's folder. The node may be stopped, or run in this or another process. With several folders,
+            the page compares their curves.
         bind: The `ip:port` to listen on. The default is 127.0.0.1, with a port that depends on the folder.
         token: A secret that every request must have, as `?token=` or as a bearer token. The URL includes it.
             A dashboard with a token is read-only, even on a loopback address, which a proxy may serve to the network.
@@ -84,9 +88,14 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
         True
     """
     host, port = check_access(bind, token)
+    folders = list_folders(folder)
     stopping = threading.Event()
+    if len(folders) > 1:
+        routes = _list_comparison_routes(folders)
+    else:
+        routes = _list_node_routes(StateReader(folders[0].absolute()), token, stopping)
     config = uvicorn.Config(
-        _build_app(StateReader(Path(folder).absolute()), token, stopping),
+        _build_app(routes, token),
         log_config=None,
         log_level="error",  # The access log would contain the token.
         lifespan="off",
@@ -98,7 +107,7 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
         timeout_graceful_shutdown=2,
     )
     server = uvicorn.Server(config)
-    with _listen(host, _list_ports(Path(folder)) if bind is None else (int(port),)) as listener:
+    with _listen(host, _list_ports(folders) if bind is None else (int(port),)) as listener:
         query = "" if token is None else f"?token={token}"
         url = f"http://{socket.gethostname() if host in ('0.0.0.0', '[::]') else host}:{listener.getsockname()[1]}/"
         thread = threading.Thread(target=_run_server, args=(server, listener), name="spikemesh dashboard", daemon=True)
@@ -111,9 +120,10 @@ def serve_dashboard(folder: str | Path, bind: str | None = None, token: str | No
             thread.join()
 
 
-def _list_ports(folder: Path) -> tuple[int, ...]:
+def _list_ports(folders: Sequence[Path]) -> tuple[int, ...]:
     """Return the ports to try in turn. Each node has its own, so that a bookmark or an open page finds it again."""
-    first = DEFAULT_PORTS[zlib.crc32(os.fsencode(folder.resolve())) % len(DEFAULT_PORTS)]
+    paths = b"".join(os.fsencode(folder.resolve()) for folder in folders)
+    first = DEFAULT_PORTS[zlib.crc32(paths) % len(DEFAULT_PORTS)]
     return (*range(first, first + NUM_TRIED_PORTS), 0)
 
 
@@ -172,7 +182,22 @@ def _listen(host: str, ports: tuple[int, ...]) -> socket.socket:
         ) from error
 
 
-def _build_app(reader: StateReader, token: str | None, stopping: threading.Event) -> ASGIApp:
+def _list_comparison_routes(folders: Sequence[Path]) -> list[Route]:
+    page = render_page(name="comparison")
+
+    async def get_page(_: Request) -> Response:
+        return HTMLResponse(page)
+
+    def get_state(_: Request) -> Response:
+        try:
+            return Response(msgspec.json.encode(read_comparison(folders)), media_type="application/json")
+        except SpikemeshError:  # A folder has been deleted, perhaps in order to repeat its trial.
+            return Response(status_code=503)
+
+    return [Route("/", get_page), Route("/state", get_state)]
+
+
+def _list_node_routes(reader: StateReader, token: str | None, stopping: threading.Event) -> list[Route]:
     page = render_page()
     registry = CollectorRegistry()
     registry.register(_NodeCollector(reader))
@@ -189,6 +214,10 @@ def _build_app(reader: StateReader, token: str | None, stopping: threading.Event
     routes = [Route("/", get_page), Route("/events", get_events), Route("/metrics", get_metrics)]
     if token is None:
         routes += list_control_routes(reader.folder)
+    return routes
+
+
+def _build_app(routes: list[Route], token: str | None) -> ASGIApp:
     app = Starlette(routes=routes)
 
     async def serve_if_allowed(scope: Scope, receive: Receive, send: Send) -> None:

@@ -16,7 +16,7 @@ from spikemesh.run.default_folder import find_default_folder
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.dashboard_link import offer_dashboard
-from spikemesh.ui.cli.options import NODE_ARGUMENT, require_new_file
+from spikemesh.ui.cli.options import NODES_ARGUMENT, require_new_file
 from spikemesh.ui.cli.render.text import escape_name
 from spikemesh.utils.system.process import INTERRUPT_POLL_S, treat_termination_as_interrupt
 
@@ -30,7 +30,7 @@ _report_option = partial(typer.Option, rich_help_panel="Save a report")
 
 def dashboard(
     context: typer.Context,
-    folder: Annotated[Path | None, NODE_ARGUMENT] = None,
+    folders: Annotated[list[Path] | None, NODES_ARGUMENT] = None,
     bind: Annotated[str | None, typer.Option(help=BIND_HELP, metavar="IP:PORT")] = None,
     report: Annotated[
         Path | None, _report_option(metavar="FILE", help="Save the page as this HTML file instead of serving it.")
@@ -46,21 +46,25 @@ def dashboard(
     the members and whether the replicas agree. It needs no internet access. The node may be stopped, and the page
     follows it when it starts again. Prometheus metrics are at /metrics.
 
+    With several folders, the page has a table of their runs, and draws their curves together.
+
     A report is the same page as one file, which opens without a server. It has no tickets, paths or network addresses,
     so you can share it.
 
     \b
     Examples:
       spikemesh dashboard my-run
+      spikemesh dashboard runs/a runs/b
       spikemesh dashboard my-run --bind 127.0.0.1:9000
       spikemesh dashboard my-run --report my-run.html
     """
-    folder = folder or find_default_folder()
+    folders = folders or [find_default_folder()]
     if report is None:
         refuse_options(context, ["sample", "force"], "applies only with --report")
-        if RunFolder(folder).read_origin() is None:  # A guest that still waits for its run has a dashboard too.
-            RunFolder.open_existing(folder)
-        _start_server(context, folder, bind)
+        # A guest that still waits for its run has a dashboard too.
+        if len(folders) > 1 or RunFolder(folders[0]).read_origin() is None:
+            _check_runs(folders)
+        _start_server(context, folders, bind)
         print("Press Ctrl-C to stop.", flush=True)
         _wait_for_stop_signal()
         return
@@ -68,18 +72,23 @@ def dashboard(
     from spikemesh.ui.dashboard import write_report
 
     refuse_options(context, ["bind"], "cannot be combined with --report")
-    RunFolder.open_existing(folder)
+    _check_runs(folders)
     if report.suffix.lower() not in (".html", ".htm"):
         raise typer.BadParameter(
             f"expected a name that ends in .html, got {escape_name(report)}", param_hint="--report"
         )
     require_new_file(report, force=force)
-    write_report(folder, report, with_sample=sample)
+    write_report(folders, report, with_sample=sample)
     print(f"wrote {escape_name(report)}")
 
 
-def _start_server(context: typer.Context, folder: Path, bind: str | None) -> None:
-    """Serve the dashboard of the node in `folder` until the subcommand ends, and print its URL without the token."""
+def _check_runs(folders: list[Path]) -> None:
+    for folder in folders:
+        RunFolder.open_existing(folder)
+
+
+def _start_server(context: typer.Context, folders: list[Path], bind: str | None) -> None:
+    """Serve the dashboard of `folders` until the subcommand ends, and print its URL without the token."""
     require_extras("dashboard", what="the dashboard")
     from spikemesh.ui.dashboard import serve_dashboard
     from spikemesh.ui.dashboard.server import check_access
@@ -87,7 +96,7 @@ def _start_server(context: typer.Context, folder: Path, bind: str | None) -> Non
     token = os.environ.get("SPIKEMESH_DASHBOARD_TOKEN") or None
     with usage_errors():
         check_access(bind, token)
-    url = context.with_resource(serve_dashboard(folder, bind, token))
+    url = context.with_resource(serve_dashboard(folders, bind, token))
     if token is None:
         print(offer_dashboard(url, may_open=True))
     else:

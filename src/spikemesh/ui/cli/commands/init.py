@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from spikemesh.errors import require_extras
-from spikemesh.lm.presets import DEFAULT_PRESET, format_preset, parse_overrides, with_budget
+from spikemesh.lm.presets import DEFAULT_PRESET, PRESET_NAMES, Preset, format_preset, parse_overrides, with_budget
 from spikemesh.run.config.link import DEFAULT_GUESTS
 from spikemesh.run.config.parsing import MAX_SEED, check_run_name, parse_tokens
 from spikemesh.run.folder import RunFolder
@@ -25,6 +25,7 @@ from spikemesh.ui.cli.options import (
     DATA_FORMATS_HELP,
     EVAL_DATA_HELP,
     FAMILY_OPTION,
+    LIKE_OPTION,
     LINK_OPTION,
     MONTHLY_GB_OPTION,
     PRESET_HELP,
@@ -96,6 +97,7 @@ def init(
         str | None,
         typer.Option(metavar="KEY", help="The entry of that checkpoint to start from, such as ema, if it has several."),
     ] = None,
+    like: Annotated[Path | None, LIKE_OPTION] = None,
     preset: Annotated[
         str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.", autocompletion=complete_preset)
     ] = None,
@@ -105,7 +107,7 @@ def init(
         typer.Option(
             "--show",
             metavar="PRESET",
-            help="Print all values of a preset as TOML and exit. With --model, pass `defaults`.",
+            help="Print all values of a preset or a run's folder as TOML and exit. With --model, pass `defaults`.",
             autocompletion=complete_preset,
         ),
     ] = None,
@@ -114,8 +116,8 @@ def init(
         typer.Option(
             min=0,
             max=MAX_SEED,
-            help="Seed for new initial weights. To change the sparse connectivity, use --set model.shuffle_seed=N. "
-            "Default: 0.",
+            help="Seed for new initial weights, and for the order in which your node reads the data. To change the "
+            "sparse connectivity, use --set model.shuffle_seed=N. Default: 0 for the weights, and a random order.",
         ),
     ] = None,
     tokens: Annotated[
@@ -175,6 +177,7 @@ def init(
       spikemesh init my-run --data hf:HuggingFaceFW/fineweb-edu:sample-10BT --tokens 1B
       spikemesh init my-run --preset nano --set model.d_model=256
       spikemesh init my-run --public --preset dense-85m --guests 100 --link 250/40 --monthly-gb 2000
+      spikemesh init my-run --like best-trial --public --tokens 1B
       spikemesh init larger-run --from my-run --preset dense-350m
       spikemesh init my-run --model my_model.py --from checkpoint.pt --tokenizer tokenizer.json
       spikemesh init --show nano > my-preset.toml
@@ -188,6 +191,10 @@ def init(
 
         unused = [name for name in context.params if name not in ("show", "model", "assignments", "tokens")]
         refuse_options(context, unused, "has no effect with --show, which only prints a preset")
+        if show not in PRESET_NAMES and Path(show).is_dir():
+            refuse_options(context, ["model", "assignments", "tokens"], "has no effect with --show and a run's folder")
+            print(format_preset(None, _read_current_preset(Path(show))), end="")
+            return
         shown = None if show == "defaults" else show
         with usage_errors():
             preset_toml = format_preset(shown, choose_model(model, shown, overrides))
@@ -201,6 +208,7 @@ def init(
     from spikemesh.diloco.attached_run import is_attached_source
     from spikemesh.lm.reference import losses_agree
     from spikemesh.models.new_run import RunRequest, create_requested_run
+    from spikemesh.models.trials.options import fill_from_trial
     from spikemesh.run.restore.points import get_run_folder
     from spikemesh.ui.cli.commands.site import print_gaps
     from spikemesh.ui.site.folder import SiteRequest, create_site, prepare_site
@@ -232,6 +240,9 @@ def init(
         link=link,
         monthly_gb=monthly_gb,
     )
+    if like is not None:
+        # As with a new run, only --public makes it public, even if the trial has continued a public run.
+        request = replace(fill_from_trial(request, like), public=bool(public))
     if source is not None and is_attached_source(source):
         unused = ["data", "column", "preset", "assignments", "tokens", "eval_data"]
         refuse_options(context, unused, "does not apply to a run that is trained with `spikemesh.attach`")
@@ -268,6 +279,16 @@ def init(
         print_gaps(run, draft, path)
         _print_rounds(run)
         _print_public_steps(run, path)
+
+
+def _read_current_preset(folder: Path) -> Preset:
+    """Return the configs of a run, with the admin's changes."""
+    from spikemesh.lm.presets import apply_settings, read_preset
+    from spikemesh.run.merged_weights import read_records
+
+    roster = read_records(folder).roster
+    preset = read_preset(roster.genesis)
+    return preset._replace(train=apply_settings(preset.train, roster.settings))
 
 
 def _print_tokenizer(fit: TokenizerFit) -> None:

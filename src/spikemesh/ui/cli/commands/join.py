@@ -11,16 +11,15 @@ Under `torchrun`, only the process of rank 0 runs the node. The others only help
 from __future__ import annotations
 
 import os
-import signal
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from spikemesh.lm.reference import make_file_check
-from spikemesh.lm.worker import prepare_training
+from spikemesh.lm.worker import connect_ranks, prepare_training
 from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.run.config.node_config import check_option, encode_dataset
 from spikemesh.run.damage import Recovery
@@ -41,17 +40,15 @@ from spikemesh.ui.cli.options import (
     parse_node_options,
     parse_relays,
 )
+from spikemesh.ui.cli.ranks import follow_rank_0
 from spikemesh.ui.cli.render.node import print_events
 from spikemesh.ui.cli.restarts import restart_when_gpu_returns, stop_with_supervisor, supervise_if_needed
-from spikemesh.ui.cli.shutdown import STOP_SIGNALS, graceful_shutdown
+from spikemesh.ui.cli.shutdown import graceful_shutdown
 from spikemesh.ui.display.progress import show_progress
 from spikemesh.utils.system.memory import keep_freed_memory
-from spikemesh.utils.system.process import HANGUP_SIGNAL, signal_main_thread
+from spikemesh.utils.system.process import signal_main_thread
 from spikemesh.utils.system.supervisor import read_supervision
 from spikemesh.utils.system.terminal import can_prompt, can_wait_for_eof
-
-if TYPE_CHECKING:
-    from spikemesh.diloco.ranks import Ranks
 
 # The help must fit on one screen, so each flag gets one line. Rare options have no flag, and are given with `--set`.
 _advanced = partial(typer.Option, rich_help_panel="For organizers, servers and scripts")
@@ -67,25 +64,6 @@ def _check_stdin_pollable(requested: bool) -> bool:
             "standard input must be a pipe or a terminal, but it is a file or is closed. Remove this option."
         )
     return requested
-
-
-def _connect_ranks() -> Ranks | None:
-    """Return the group of processes, if `torchrun` has started several."""
-    if "TORCHELASTIC_RUN_ID" not in os.environ or os.environ.get("WORLD_SIZE", "1") == "1":
-        return None
-    keep_freed_memory()
-    from spikemesh.lm.train.data_parallel import init_ranks
-
-    return init_ranks()
-
-
-def _follow_rank_0(ranks: Ranks, model_file: Path | None) -> None:
-    from spikemesh.lm.train.data_parallel import follow
-
-    # torchrun signals all ranks at once, but rank 0 needs the others to finish its current step.
-    for signal_number in (*STOP_SIGNALS, HANGUP_SIGNAL):
-        signal.signal(signal_number, signal.SIG_IGN)
-    follow(ranks, model_file)
 
 
 def join(
@@ -162,9 +140,9 @@ def join(
         with usage_errors(f"--{option}"):
             check_option(option, value)
         options[option] = value
-    ranks = _connect_ranks()
+    ranks = connect_ranks()
     if ranks is not None and ranks.rank:
-        return _follow_rank_0(ranks, model)
+        return follow_rank_0(ranks, model)
     if ranks is None:  # torchrun has restarts of its own.
         supervise_if_needed(options.get("device"), has_target=bool(run or folder))
     shutdown = context.with_resource(graceful_shutdown(on_eof=exit_on_eof))

@@ -24,9 +24,9 @@ from spikemesh.run.monitor.health import STALE_AFTER_S, describe_contact, find_n
 from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, TokenSum
 from spikemesh.run.monitor.statistics import DatasetStatistics, NodeStatistics, WorkerStatistics, read_statistics
 from spikemesh.run.pause import read_pause
-from spikemesh.ui.cli.options import JSON_OPTION, NODE_ARGUMENT
+from spikemesh.ui.cli.options import JSON_OPTION, NODES_ARGUMENT
 from spikemesh.ui.cli.render.restore_points import build_restore_rows, list_restore_points
-from spikemesh.ui.cli.render.text import escape_name, format_names, print_json
+from spikemesh.ui.cli.render.text import escape_name, format_names, print_json, print_table
 from spikemesh.ui.cli.streams import can_print
 from spikemesh.ui.display.formatting import draw_sparkline, format_percent
 from spikemesh.utils.files.lock import is_locked
@@ -62,15 +62,20 @@ ROLES = {
 
 
 def status(
-    folder: Annotated[Path | None, NODE_ARGUMENT] = None,
+    folders: Annotated[list[Path] | None, NODES_ARGUMENT] = None,
     as_json: Annotated[bool, JSON_OPTION] = False,
 ) -> None:
-    """Show a node's progress, peers and traffic.
+    """Show a node's progress, peers and traffic, or compare runs.
 
     This reads the statistics that the node saves in its folder, so it also works while the node is stopped. Losses are
     in bits per byte (bpb), except for a model that is trained with `spikemesh.attach`.
+
+    With several folders, this prints one table of the settings that differ, the losses and the speeds.
     """
-    folder = folder or find_default_folder()
+    if folders is not None and len(folders) > 1:
+        _print_comparison(folders, as_json=as_json)
+        return
+    folder = folders[0] if folders else find_default_folder()
     statistics = read_statistics(folder)
     is_running = is_locked(folder)
     if statistics is None:
@@ -120,6 +125,19 @@ def _fill_in_hints(value: Any, folder: Path) -> Any:
     if isinstance(filled.get("hint"), str):
         filled["hint"] = fill_in_folder(filled["hint"], folder)
     return filled
+
+
+def _print_comparison(folders: list[Path], *, as_json: bool) -> None:
+    from spikemesh.models.trials.comparison import summarize_run, tabulate  # It imports numpy.
+
+    runs = [summarize_run(folder) for folder in folders]
+    if as_json:
+        print_json(msgspec.to_builtins(runs))
+        return
+    table = tabulate(runs)
+    print_table(table.headings, table.rows, right=table.headings[-4:])
+    if table.note:
+        print(table.note)
 
 
 def _find_wait(folder: Path) -> Notice | None:

@@ -1,0 +1,1 @@
+"""Trials, the runs of `spikemesh train`: training them (`alone`), their saved `options`, and their `comparison`."""

@@ -1,0 +1,5 @@
+"""`spikemesh train`."""
+
+from spikemesh.ui.cli.commands.train.command import train
+
+__all__ = ["train"]

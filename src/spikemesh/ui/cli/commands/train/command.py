@@ -1,0 +1,148 @@
+"""`spikemesh train`: create a run, train it on this machine alone, and exit. `models/trials` does the work."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from spikemesh.errors import require_extras
+from spikemesh.lm.presets import DEFAULT_PRESET, parse_overrides, with_budget
+from spikemesh.notices import Notice
+from spikemesh.run.config.parsing import MAX_SEED, check_run_name, parse_tokens
+from spikemesh.run.folder import RunFolder
+from spikemesh.ui.cli.arguments import usage_errors
+from spikemesh.ui.cli.options import (
+    ACCEPT_DATA_OPTION,
+    COLUMN_HELP,
+    DATA_FORMATS_HELP,
+    FAMILY_OPTION,
+    LIKE_OPTION,
+    PRESET_HELP,
+    SET_OPTION,
+    check_threads,
+    complete_device,
+    complete_preset,
+)
+from spikemesh.ui.cli.ranks import follow_rank_0
+from spikemesh.ui.cli.render.text import escape_lines, print_line
+from spikemesh.ui.display.progress import show_progress
+from spikemesh.utils.system.process import treat_termination_as_interrupt
+from spikemesh.utils.units import quote_path
+
+_machine = partial(typer.Option, rich_help_panel="This machine and its logs (saved in the folder)")
+
+
+def train(
+    folder: Annotated[
+        Path, typer.Argument(metavar="FOLDER", file_okay=False, help="A new folder, or one to continue.")
+    ],
+    data: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="DATASET",
+            help=f"The dataset. {DATA_FORMATS_HELP} Default: the source code of Python's standard library.",
+        ),
+    ] = None,
+    column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
+    accept_data: Annotated[bool, ACCEPT_DATA_OPTION] = False,
+    name: Annotated[str | None, typer.Option(help="Display name of the run. Default: spikemesh.")] = None,
+    model: Annotated[str | None, FAMILY_OPTION] = None,
+    tokenizer: Annotated[
+        Path | None, typer.Option(metavar="PATH", help="A tokenizer.json, for a model family of your own.")
+    ] = None,
+    source: Annotated[Path | None, typer.Option("--from", help="Start from a trained model, as `init` does.")] = None,
+    from_key: Annotated[
+        str | None, typer.Option(metavar="KEY", help="The entry of that checkpoint to start from, such as ema.")
+    ] = None,
+    like: Annotated[Path | None, LIKE_OPTION] = None,
+    preset: Annotated[
+        str | None, typer.Option(help=f"{PRESET_HELP} Default: {DEFAULT_PRESET}.", autocompletion=complete_preset)
+    ] = None,
+    assignments: Annotated[list[str] | None, SET_OPTION] = None,
+    seed: Annotated[
+        int | None,
+        typer.Option(min=0, max=MAX_SEED, help="Seed for new weights, the order of the data and dropout. Default: 0."),
+    ] = None,
+    tokens: Annotated[
+        str | None, typer.Option(metavar="N", help="The tokens to train on, such as 10M. Default: the preset's.")
+    ] = None,
+    device: Annotated[
+        str | None, _machine(help="auto (default), cpu, cuda, cuda:N, xpu or mps.", autocompletion=complete_device)
+    ] = None,
+    threads: Annotated[int | None, _machine(help="CPU threads for training.", callback=check_threads)] = None,
+    tensorboard: Annotated[
+        Path | None, _machine(metavar="FOLDER", file_okay=False, help="Write the curves for TensorBoard.")
+    ] = None,
+    wandb: Annotated[str | None, _machine(metavar="PROJECT", help="Send the curves to Weights & Biases.")] = None,
+) -> None:
+    """Train a model on this machine alone, and exit.
+
+    Use this to compare settings before you ask others to train with you. It needs the network only for a remote dataset
+    or model. On a CPU, the same command gives the same weights again. After Ctrl-C or a crash, repeat the command to
+    resume. Under torchrun, all processes share each batch.
+
+    \b
+    Examples:
+      spikemesh train runs/a --data ./books --set train.learning_rate=0.01
+      spikemesh train runs/b --like runs/a --set train.learning_rate=0.02
+      spikemesh status runs/a runs/b
+      spikemesh init my-run --like runs/b --public --tokens 1B
+    """
+    with usage_errors("--set"):
+        set_values = parse_overrides(assignments or ())
+    with usage_errors("--tokens"):
+        overrides = with_budget(set_values, None if tokens is None else parse_tokens(tokens))
+    with usage_errors("--name"):
+        name = None if name is None else check_run_name(name)
+    require_extras("node", "train")
+    from spikemesh.lm.worker import connect_ranks
+    from spikemesh.models.new_run import RunRequest
+    from spikemesh.models.trials.alone import describe_result, prepare_trial, train_alone
+    from spikemesh.models.trials.options import fill_from_trial
+    from spikemesh.run.config.node_config import encode_path
+    from spikemesh.utils.files.hub import check_dataset_exists, join_locations
+
+    ranks = connect_ranks()
+    if ranks is not None and ranks.rank:
+        return follow_rank_0(ranks, Path(model) if model is not None and model.endswith(".py") else None)
+    location = join_locations(data) if data else None
+    check_dataset_exists(location)
+    request = RunRequest(
+        name=name,
+        model=model,
+        tokenizer=tokenizer,
+        init_from=source,
+        from_key=from_key,
+        data=location,
+        column=column,
+        accept_data=accept_data,
+        preset=preset,
+        overrides=overrides,
+        seed=seed,
+    )
+    if like is not None:
+        request = fill_from_trial(request, like)
+    flags = {
+        "device": device,
+        "threads": threads,
+        "tensorboard": tensorboard and encode_path(tensorboard),
+        "wandb": wandb,
+    }
+    options = {option: value for option, value in flags.items() if value is not None}
+    run = RunFolder(folder)
+    treat_termination_as_interrupt()
+    with show_progress() as progress, usage_errors():
+        prepare_trial(run, request, options, progress=progress, on_notice=_print_notice)
+    try:
+        result = train_alone(run, options, ranks=ranks, on_notice=_print_notice, on_progress=print_line)
+    except KeyboardInterrupt:
+        print_line(f"interrupted. To continue: spikemesh train {quote_path(folder)}")
+        raise
+    print_line(describe_result(result))
+
+
+def _print_notice(notice: Notice) -> None:
+    print(escape_lines(str(notice)), flush=True)
