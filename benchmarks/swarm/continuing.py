@@ -30,8 +30,8 @@ from benchmarks.swarm.public_run_parts.honest import compute_credit
 from benchmarks.swarm.speedup import BPB
 from benchmarks.swarm.speedup_parts.reference import Point, Setting, interpolate_tokens
 from benchmarks.swarm.speedup_parts.runs import PRIVATE_BYTES, SIMULATED_DELAY, Lab, Overrides, Result
-from benchmarks.swarm.support import emulation
 from benchmarks.swarm.support.tasks import Floats, Task
+from spikemesh.lm.emulation import swarm as emulation
 from spikemesh.lm.plan.aggregator import count_fragments
 from spikemesh.lm.presets import Preset
 from spikemesh.lm.train import evaluation

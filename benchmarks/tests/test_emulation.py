@@ -11,10 +11,10 @@ from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.support.baselines import Shape, Transformer
 from benchmarks.model.support.transformer_family import TransformerConfig, TransformerFamily
 from benchmarks.swarm.speedup_parts.reference import Point, Setting, interpolate_tokens
-from benchmarks.swarm.support import emulation
-from benchmarks.swarm.support.emulation import Swarm, Volunteer, make_key
 from benchmarks.swarm.support.tasks import Task
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
+from spikemesh.lm.emulation import swarm as emulation
+from spikemesh.lm.emulation.swarm import Swarm, Volunteer, make_key
 from spikemesh.lm.train import TrainConfig
 from spikemesh.lm.train.modules import seeded
 

@@ -21,7 +21,13 @@ from spikemesh.lm.presets import with_budget
 from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Notice, log_notice
 from spikemesh.run.config.node_config import encode_dataset, encode_path
-from spikemesh.run.config.parsing import check_run_name, check_seed, normalize_bucket_urls, parse_tokens
+from spikemesh.run.config.parsing import (
+    MAX_REHEARSED_GUESTS,
+    check_run_name,
+    check_seed,
+    normalize_bucket_urls,
+    parse_tokens,
+)
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.node_thread import NodeThread
@@ -187,6 +193,7 @@ def train(
     overrides: Mapping[str, object] = {},
     seed: int | None = None,
     tokens: int | str | None = None,
+    guests: int | None = None,
     device: str | None = None,
     threads: int | None = None,
     tensorboard: str | Path | None = None,
@@ -204,6 +211,8 @@ def train(
     Args:
         folder: A new folder, or that of a run to continue.
         seed: The random seed of new weights, of the order of the data and of dropout. The default is 0.
+        guests: Afterward, emulate a public run with this many guests and the same budget on the CPU. `on_progress` is
+            told what they are worth in workers.
         tensorboard: A folder in which to write the curves for TensorBoard.
         wandb: A project of Weights & Biases to send the curves to.
         on_progress: Is called in this thread with a line about the progress, and at last with the result.
@@ -228,6 +237,8 @@ def train(
     from spikemesh.models.trials.alone import describe_result, prepare_trial, train_alone
     from spikemesh.models.trials.options import fill_from_trial
 
+    if guests is not None and not 1 <= guests <= MAX_REHEARSED_GUESTS:
+        raise ValueError(f"guests must be from 1 to {MAX_REHEARSED_GUESTS}, got {guests}")
     run_folder = RunFolder(Path(folder))
     ranks = connect_ranks()
     if ranks is not None and ranks.rank:
@@ -265,6 +276,11 @@ def train(
     if ranks is not None:
         dismiss(ranks)
     report(describe_result(result))
+    if guests is not None:
+        from spikemesh.lm.emulation.rehearsal import rehearse
+
+        for line in rehearse(run_folder, guests).describe():
+            report(line)
     return Run(run_folder, LANGUAGE_MODEL)
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import numpy as np
 
 from benchmarks.swarm.public_run_parts.attackers import Forgery
-from benchmarks.swarm.support.emulation import Aggregator, Swarm
 from benchmarks.swarm.support.tasks import Floats, Task
+from spikemesh.lm.emulation.swarm import Aggregator, Swarm
 from spikemesh.public.screening.scores import add_gradient_
 from spikemesh.public.screening.short_vector import ShortVector
 from spikemesh.public.signs import Selection, SignDelta

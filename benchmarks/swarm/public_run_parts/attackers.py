@@ -13,10 +13,10 @@ from collections import defaultdict
 
 import numpy as np
 
-from benchmarks.swarm.support.emulation import Aggregator, Swarm, Volunteer, make_guest
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.lm.data.documents import ConcatenatedText
+from spikemesh.lm.emulation.swarm import Aggregator, Swarm, Volunteer, make_guest
 from spikemesh.public.signs import Selection, SignDelta, encode_signs, read_signs
 
 JUNK_BYTES = 1 << 18

@@ -18,9 +18,9 @@ from benchmarks.swarm.public_run_parts.attacks import count_tokens, describe_fat
 from benchmarks.swarm.speedup import BPB, compute_speedup, make_adamw_curve
 from benchmarks.swarm.speedup_parts.runs import PRIVATE_BYTES, Lab, Result, SwarmRun, describe_swarm, make_swarm
 from benchmarks.swarm.speedup_parts.setups import SPIKING
-from benchmarks.swarm.support.emulation import Swarm
 from benchmarks.swarm.support.tasks import Task
 from spikemesh.lm.data.documents import ConcatenatedText
+from spikemesh.lm.emulation.swarm import Swarm
 from spikemesh.public.protocol import Rejection
 
 MIN_CREDIT = 99.0

@@ -9,9 +9,9 @@ import numpy as np
 import torch
 
 from benchmarks.swarm.public_run_parts.attackers import SCALE, Forgery
-from benchmarks.swarm.support.emulation import Swarm
 from benchmarks.swarm.support.tasks import Floats, PrivateText, Task
 from spikemesh.diloco.outer import ParameterVector
+from spikemesh.lm.emulation.swarm import Swarm
 from spikemesh.lm.family import load_module
 from spikemesh.lm.train import DevicePlan
 from spikemesh.lm.train.step import Batch, DeviceModel

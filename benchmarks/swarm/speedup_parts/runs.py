@@ -16,10 +16,10 @@ from benchmarks.common.corpora import Books
 from benchmarks.common.datasets import InMemoryDataset
 from benchmarks.model.support.baselines import Shape
 from benchmarks.model.support.transformer_family import TransformerConfig, TransformerFamily
-from benchmarks.swarm.support import emulation
-from benchmarks.swarm.support.emulation import Swarm
-from benchmarks.swarm.support.tasks import Task, initialize_on_text
+from benchmarks.swarm.support.tasks import Floats, Task, initialize_on_text
 from spikemesh.lm.data.documents import ConcatenatedText
+from spikemesh.lm.emulation import swarm as emulation
+from spikemesh.lm.emulation.swarm import Swarm
 from spikemesh.lm.presets import Preset, load_preset
 from spikemesh.swarm.crdt.aggregates import DEFAULT_FRAGMENTS
 from spikemesh.utils.units import nats_to_bits
@@ -189,5 +189,5 @@ def describe_swarm(task: Task, swarm: Swarm) -> dict[str, Any]:
     }
 
 
-def _compute_bpb(task: Task, theta: emulation.Floats) -> float:
+def _compute_bpb(task: Task, theta: Floats) -> float:
     return round(nats_to_bits(task.compute_loss(theta)), 4)

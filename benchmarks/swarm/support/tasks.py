@@ -97,6 +97,12 @@ class Task:
         num_passages = 1 + SAMPLE_BYTES_PER_TOKEN * num_tokens // PASSAGE_BYTES
         return ConcatenatedText([bytes(text[start : start + PASSAGE_BYTES]) for start in starts[:num_passages]])
 
+    def make_guest_worker(self, index: int, num_guests: int) -> Trainer:
+        return self.make_worker(self.sample_text(index, self.train_config.budget_tokens // num_guests), index)
+
+    def make_lone_worker(self) -> Trainer:
+        return self.make_worker(self.corpus.train_text, 0)
+
     def make_worker(self, text: Text, index: int) -> Trainer:
         micro_batch = min(self.train_config.batch_size, MAX_MICRO_BATCH)
         uses_adafactor = index < self.num_adafactor_workers

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -213,6 +214,15 @@ def test_compare_and_promote(trial: spikemesh.Run, run: Run, tmp_path: Path, tex
     old, new = RunFolder(slow).read_genesis(), RunFolder(public.path).read_genesis()
     assert (new.init_hash, new.model, new.dataset) == (old.init_hash, old.model, old.dataset)
     assert new.is_public and new.train == old.train | {"budget_tokens": 1_000_000}
+
+
+def test_rehearsal_trains_guests_and_leaves_the_trial_alone(trial: spikemesh.Run, run: Run) -> None:
+    before = get_result(trial), set(trial.path.iterdir())
+    code, out, _ = run("train", trial.path, "--guests", "2")
+    assert code == 0 and (get_result(trial), set(trial.path.iterdir())) == before
+    (loss,) = map(float, re.findall(r"2 guests reached ([\d.]+)", out))
+    (speedup,) = map(float, re.findall(r"worth about ([\d.]+)", out))
+    assert loss < read_curves(trial.path)["loss/held_out_bits_per_byte"][0][1] - 1 and 0 < speedup < 3
 
 
 def test_like_keeps_the_preset_that_the_trial_had(run: Run, tmp_path: Path, text: Path) -> None:

@@ -258,6 +258,7 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("spikemesh.lm.data.sources.list_standard_library", list_one_module)
     patch.setattr("spikemesh.ui.cli.commands.join.run_node", nothing)
     patch.setattr("spikemesh.models.trials.alone.train_alone", lambda *_, **__: None)
+    patch.setattr("spikemesh.lm.emulation.rehearsal.rehearse", refuse)
     patch.setattr("spikemesh.ui.cli.commands.doctor.network.check_network", nothing)
     patch.setattr("spikemesh.ui.cli.commands.dashboard._wait_for_stop_signal", lambda: None)
     patch.setattr("spikemesh.ui.dashboard.serve_dashboard", lambda *_: contextlib.nullcontext("http://127.0.0.1/"))

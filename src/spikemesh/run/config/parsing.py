@@ -24,6 +24,7 @@ from spikemesh.utils.units import format_tokens
 MAX_QUOTED_CHARS = 200
 """The maximum length of an invalid ticket or folder name that an error message quotes."""
 
+MAX_REHEARSED_GUESTS = 1024
 MAX_SEED = (1 << 64) - 1
 
 MIN_DURATION_S = 60

@@ -107,7 +107,7 @@ def serve_dashboard(
         timeout_graceful_shutdown=2,
     )
     server = uvicorn.Server(config)
-    with _listen(host, _list_ports(folders) if bind is None else (int(port),)) as listener:
+    with _listen(host, _list_ports(*folders) if bind is None else (int(port),)) as listener:
         query = "" if token is None else f"?token={token}"
         url = f"http://{socket.gethostname() if host in ('0.0.0.0', '[::]') else host}:{listener.getsockname()[1]}/"
         thread = threading.Thread(target=_run_server, args=(server, listener), name="spikemesh dashboard", daemon=True)
@@ -120,7 +120,7 @@ def serve_dashboard(
             thread.join()
 
 
-def _list_ports(folders: Sequence[Path]) -> tuple[int, ...]:
+def _list_ports(*folders: Path) -> tuple[int, ...]:
     """Return the ports to try in turn. Each node has its own, so that a bookmark or an open page finds it again."""
     paths = b"".join(os.fsencode(folder.resolve()) for folder in folders)
     first = DEFAULT_PORTS[zlib.crc32(paths) % len(DEFAULT_PORTS)]

@@ -11,7 +11,7 @@ import typer
 from spikemesh.errors import require_extras
 from spikemesh.lm.presets import DEFAULT_PRESET, parse_overrides, with_budget
 from spikemesh.notices import Notice
-from spikemesh.run.config.parsing import MAX_SEED, check_run_name, parse_tokens
+from spikemesh.run.config.parsing import MAX_REHEARSED_GUESTS, MAX_SEED, check_run_name, parse_tokens
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.options import (
@@ -25,6 +25,7 @@ from spikemesh.ui.cli.options import (
     check_threads,
     complete_device,
     complete_preset,
+    join_columns,
 )
 from spikemesh.ui.cli.ranks import follow_rank_0
 from spikemesh.ui.cli.render.text import escape_lines, print_line
@@ -46,7 +47,7 @@ def train(
             help=f"The dataset. {DATA_FORMATS_HELP} Default: the source code of Python's standard library.",
         ),
     ] = None,
-    column: Annotated[str | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
+    column: Annotated[list[str] | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
     accept_data: Annotated[bool, ACCEPT_DATA_OPTION] = False,
     name: Annotated[str | None, typer.Option(help="Display name of the run. Default: spikemesh.")] = None,
     model: Annotated[str | None, FAMILY_OPTION] = None,
@@ -69,6 +70,16 @@ def train(
     tokens: Annotated[
         str | None, typer.Option(metavar="N", help="The tokens to train on, such as 10M. Default: the preset's.")
     ] = None,
+    guests: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=MAX_REHEARSED_GUESTS,
+            metavar="N",
+            help="Afterward, emulate a public run with this many guests and the same budget on the CPU, and print "
+            "what they are worth in workers.",
+        ),
+    ] = None,
     device: Annotated[
         str | None, _machine(help="auto (default), cpu, cuda, cuda:N, xpu or mps.", autocompletion=complete_device)
     ] = None,
@@ -89,6 +100,7 @@ def train(
       spikemesh train runs/a --data ./books --set train.learning_rate=0.01
       spikemesh train runs/b --like runs/a --set train.learning_rate=0.02
       spikemesh status runs/a runs/b
+      spikemesh train runs/b --guests 8
       spikemesh init my-run --like runs/b --public --tokens 1B
     """
     with usage_errors("--set"):
@@ -117,7 +129,7 @@ def train(
         init_from=source,
         from_key=from_key,
         data=location,
-        column=column,
+        column=join_columns(column),
         accept_data=accept_data,
         preset=preset,
         overrides=overrides,
@@ -142,6 +154,12 @@ def train(
         print_line(f"interrupted. To continue: spikemesh train {quote_path(folder)}")
         raise
     print_line(describe_result(result))
+    if guests is not None:
+        from spikemesh.lm.emulation.rehearsal import rehearse
+
+        with show_progress() as progress:
+            rehearsal = rehearse(run, guests, progress)
+        print(*rehearsal.describe(), sep="\n")
 
 
 def _print_notice(notice: Notice) -> None:

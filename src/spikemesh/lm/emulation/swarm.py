@@ -14,16 +14,17 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.learner import RoundSnapshot
 from spikemesh.diloco.outer import ParameterVector
 from spikemesh.diloco.outer.result import Participation, RoundResult
+from spikemesh.diloco.outer.step import Floats
 from spikemesh.diloco.rounds.participation import Activity, estimate_participation
 from spikemesh.diloco.rounds.progress import ProgressEstimate
+from spikemesh.lm.family import Family
 from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.public.fragments import Fragment, split_model
 from spikemesh.public.guest.choice import AggregatorChoice
@@ -46,6 +47,23 @@ MAX_SLOWDOWN = 4
 """A run that takes this many times as long as its workers need for the budget has stalled."""
 
 EPSILON = 1e-9
+
+
+class Task(Protocol):
+    """A model with its dataset, and how to train it. `theta0` is a new copy of the initial weights [A]."""
+
+    @property
+    def family(self) -> Family: ...
+    @property
+    def train_config(self) -> TrainConfig: ...
+    @property
+    def theta0(self) -> Floats: ...
+    def make_guest_worker(self, index: int, num_guests: int) -> Trainer: ...
+    def make_lone_worker(self) -> Trainer: ...
+
+
+class Stalled(RuntimeError):
+    """The aggregators use so few updates that the run would never end."""
 
 
 class Published(NamedTuple):
@@ -301,7 +319,7 @@ class Volunteer(_Node):
         by_key = {each.key: each for each in aggregators}
         if self._choice is None:
             self._choice = AggregatorChoice(self.key)
-            for key in sorted(by_key.keys() - {aggregator.key}):  # The benchmark has chosen the first aggregator.
+            for key in sorted(by_key.keys() - {aggregator.key}):  # The caller has chosen the first aggregator.
                 self._choice.leave(key)
         outcome = outcomes[-1]
         rejections = [each.fate for each in outcomes if isinstance(each.fate, Rejection)]
@@ -330,8 +348,7 @@ def make_members(workers: Sequence[Trainer], inner_steps: int) -> list[Volunteer
 
 def make_guest(task: Task, index: int, aggregator: Aggregator, num_guests: int) -> Volunteer:
     """Create the guest with this number, which reads random parts of the text, as a real one does."""
-    text = task.sample_text(index, task.train_config.budget_tokens // num_guests)
-    return Volunteer(key=make_key(index), worker=task.make_worker(text, index), aggregator=aggregator)
+    return Volunteer(key=make_key(index), worker=task.make_guest_worker(index, num_guests), aggregator=aggregator)
 
 
 def make_aggregators(task: Task, model: ScreeningModel, count: int, num_fragments: int = 1) -> list[Aggregator]:
@@ -392,11 +409,7 @@ class Swarm:
         return [outcome for aggregator in self.aggregators for outcome in aggregator.outcomes]
 
     def run(self, config: TrainConfig) -> None:
-        """Train until every volunteer has seen that the budget is spent.
-
-        Raises:
-            RuntimeError: If the aggregators use so few updates that the run has stalled.
-        """
+        """Train until every volunteer has seen that the budget is spent, or raise `Stalled`."""
         members = [volunteer for volunteer in self.volunteers if volunteer.aggregator is None]
         estimates = {volunteer: ProgressEstimate(config.round_tokens) for volunteer in self.volunteers}
         for member in members:
@@ -412,7 +425,7 @@ class Swarm:
                 continue
             num_steps += 1
             if num_steps > MAX_SLOWDOWN * config.num_steps:
-                raise RuntimeError("the aggregators use hardly any updates")
+                raise Stalled("the aggregators use hardly any updates")
 
             estimate = estimates[volunteer]
             known_tokens = volunteer.num_tokens + volunteer.worker.learner.round_tokens
@@ -470,7 +483,7 @@ class Swarm:
 
 def train_alone(task: Task) -> Floats:
     """Train one model on the whole budget, without rounds or compression. Return its weights [A]."""
-    worker = task.make_worker(task.corpus.train_text, 0)
+    worker = task.make_lone_worker()
     config = task.train_config
     num_steps = math.ceil(config.budget_tokens / (config.batch_size * config.seq_len))
     for step in range(num_steps):

@@ -1,0 +1,1 @@
+"""A `swarm` that is emulated in one process, for the benchmarks and for the `rehearsal` of a run of the user."""
