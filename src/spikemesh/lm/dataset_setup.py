@@ -14,7 +14,7 @@ from blake3 import blake3
 from spikemesh.lm.data import Corpus, TokenizedText, take_spaced_pieces
 from spikemesh.lm.data.documents import find_spaced_slices
 from spikemesh.lm.data.files import DatasetFiles, Permissions
-from spikemesh.lm.data.listing import Excluded, Folder, Listing
+from spikemesh.lm.data.listing import Excluded, Folder, Hub, Listing
 from spikemesh.lm.data.reader import compute_key
 from spikemesh.lm.dataset import (
     STANDARD_LIBRARY,
@@ -112,7 +112,9 @@ def choose_founder_options(location: str | Path, listing: Listing) -> dict[str, 
     options = dict[str, object]()
     while True:
         try:
-            DatasetFiles(listing, Retrier.for_waiting_user(), permissions).check_allowed()
+            # If an outage hid that the Hub wants a login, the run would quote the dataset to everybody.
+            files = DatasetFiles(listing, Retrier.for_waiting_user(), permissions)
+            files.check_allowed(needs_answer=isinstance(listing.origin, Hub))
         except PrivateAddress:
             permissions = Permissions(private_addresses=True, hub_repo=permissions.hub_repo)
             options["allow-private-addresses"] = True

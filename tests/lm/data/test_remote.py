@@ -20,6 +20,7 @@ from spikemesh.lm.data.pieces import PieceCache
 from spikemesh.lm.data.reader import PieceReader
 from spikemesh.lm.data.sources import list_dataset
 from spikemesh.lm.dataset import RunDataset, encode_run_dataset, read_run_dataset
+from spikemesh.lm.dataset_setup import choose_founder_options
 from spikemesh.utils.files.downloads import DATASET_DOWNLOADS
 from spikemesh.utils.files.hub import join_locations
 from spikemesh.utils.http import Client, FileMissing, Forbidden
@@ -311,6 +312,14 @@ def test_only_the_hub_can_say_that_a_login_is_needed(
     server.failure_headers = headers
     with pytest.raises(Forbidden):
         files.check_allowed()
+
+
+def test_outage_does_not_make_a_dataset_count_as_public(server: DatasetServer) -> None:
+    server.files = FILES
+    listing = list_dataset(f"hf:{REPO}").listing
+    server.fail = lambda _: 429
+    with pytest.raises(DataUnavailable):
+        choose_founder_options(f"hf:{REPO}", listing)
 
 
 def test_nothing_is_sent_until_a_rate_limit_is_reset(

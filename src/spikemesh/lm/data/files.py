@@ -130,17 +130,19 @@ class DatasetFiles:
         self._has_token = bool(token)
         self._client = Client(allows_private=permissions.private_addresses, trusted_url=hub_url, token=token)
 
-    def check_allowed(self) -> None:
+    def check_allowed(self, *, needs_answer: bool = False) -> None:
         """Ask for one byte, and raise `PrivateAddress` or `Forbidden` if the permissions do not suffice.
 
         `BlockedBySettings` is raised too. Other failures may be temporary, and are ignored once the retrier gives up.
+        With `needs_answer`, an outage raises `DataUnavailable`.
         """
         try:
             self.retrier.call(partial(self._read, self.listing.train[0], 0, 1))
         except (PrivateAddress, BlockedBySettings, Forbidden):
             raise
-        except DataError:
-            pass
+        except DataError as error:
+            if needs_answer and isinstance(error, DataUnavailable):
+                raise
 
     @contextmanager
     def open(self, file: DataFile, scratch_folder: Path | None) -> Iterator[RangeFile]:
