@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from spikemesh.errors import DataError
 from spikemesh.lm.tokenizer.chat import remove_marks
@@ -41,6 +41,8 @@ class Conversation(NamedTuple):
     system: object
     tools: object
     plain_text: bytes
+    is_simple: bool = False
+    """Whether each turn has just a role and a string."""
 
     def render(self, template: ChatTemplate, *, legacy: bool = False) -> bytes | DataError:
         """Convert the chat to the layout that transformers expects, and apply the model's template."""
@@ -63,7 +65,8 @@ class Conversation(NamedTuple):
 
     def find_left_out(self, text: bytes, *, is_rendered: bool) -> Iterator[str]:
         """Yield the names of the fields that have not found their way into the conversation's `text`."""
-        others = [(key, turn[key]) for turn in self.turns for key in sorted(turn.keys() - KNOWN_KEYS)]
+        turns = () if self.is_simple else self.turns
+        others = [(key, turn[key]) for turn in turns for key in sorted(turn.keys() - KNOWN_KEYS)]
         fields = [(key, value) for key, value in others if value not in (None, "", [])]
         if self.system and isinstance(self.system, str):
             fields.append(("system", self.system))
@@ -76,7 +79,7 @@ class Conversation(NamedTuple):
                 continue
             if not isinstance(value, str) or value.strip().encode(errors="replace") not in unmarked:
                 yield key
-        for turn in self.turns:
+        for turn in turns:
             if isinstance(parts := turn.get("content"), list):
                 yield from (str(part.get("type")) for part in parts if isinstance(part, dict) and not part.get("text"))
 
@@ -137,6 +140,20 @@ def check_masks(turns: Sequence[Turn]) -> None:
         for key in turn.keys() & MASK_KEYS:
             if turn[key] not in (None, 0, 1):
                 raise DataError(f"a turn's {key!r} is {turn[key]!r:.40}, but only 0 and 1 are supported")
+
+
+def format_simple_turns(items: list[Any]) -> str | None:
+    """Return the result of `to_plain_text` quickly, or None unless each item has just a role and a string."""
+    parts = []
+    for item in items:
+        if not isinstance(item, dict) or len(item) != 2:
+            return None
+        role, content = (item["role"], item.get("content")) if "role" in item else (item.get("from"), item.get("value"))
+        if not isinstance(role, str) or not isinstance(content, str):
+            return None
+        if content:
+            parts.append(f"{role}: {content}\n")
+    return "\n".join(parts)
 
 
 def to_plain_text(turns: Sequence[Turn], system: object) -> str | None:

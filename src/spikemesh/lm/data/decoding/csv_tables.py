@@ -13,48 +13,47 @@ from spikemesh.errors import DataError
 from spikemesh.lm.data.decoding import tables
 from spikemesh.lm.data.decoding.rows import Row, RowReader, explain_missing_text
 
+BLOCK_CHARS = 16 << 10
 DELIMITERS = ",;\t|"
 NO_DELIMITER = "\x1f"
 """For a single column. A spreadsheet that separates with semicolons puts no quotes around its commas."""
-EXCEL_DELIMITER = re.compile(r'"?sep=(.)"?\n')
+EXCEL_DELIMITER = re.compile(r'"?sep=([,;\t|])"?\n')
 QUOTED = re.compile(r'"[^"]*"')
 
 QUOTING_ADVICE = "Put quotes around a cell that has a delimiter, a quote or a line break, and double its own quotes."
 
 
-class _Lines:
-    """The lines of a table, up to the limits of a row. The caller starts each row."""
+class _Blocks:
+    """Whole lines of a table, several at a time, up to the limits of a row. The caller starts each row."""
 
     def __init__(self, stream: IO[bytes]) -> None:
         # All line ends become "\n". An invalid byte survives until its row is encoded, and so costs only that row.
         self._source = io.TextIOWrapper(stream, "utf-8", "surrogateescape")
-        self.number = 0
         self.start_row()
 
     def start_row(self) -> None:
         self._row_chars = 0
         self._row_delimiters = 0
 
-    def __iter__(self) -> Iterator[str]:
-        while line := self._source.readline(tables.MAX_ROW_BYTES):
-            self.number += 1
-            self._row_chars += len(line)
+    def __iter__(self) -> Iterator[io.StringIO]:
+        while block := self._source.read(BLOCK_CHARS) + self._source.readline(tables.MAX_ROW_BYTES):
+            self._row_chars += len(block)
             if self._row_chars > tables.MAX_ROW_VALUES:
-                self._row_delimiters += sum(map(line.count, DELIMITERS + NO_DELIMITER))
-                if self._row_chars >= tables.MAX_ROW_BYTES or self._row_delimiters > tables.MAX_ROW_VALUES:
-                    raise DataError(f"line {self.number}: a row is {tables.REASON_TOO_LARGE}, or lacks a closing quote")
-            yield line
+                self._row_delimiters += sum(map(block.count, DELIMITERS + NO_DELIMITER))
+            if self._row_chars >= tables.MAX_ROW_BYTES or self._row_delimiters > tables.MAX_ROW_VALUES:
+                raise DataError(f"a row is {tables.REASON_TOO_LARGE}, or lacks a closing quote")
+            yield io.StringIO(block)
 
 
 def iter_csv_rows(stream: IO[bytes], suffix: str, rows: RowReader) -> Iterator[Row]:
     """Yield the rows below the header. Raise `DataError` if that lacks the columns."""
     csv.field_size_limit(max(csv.field_size_limit(), tables.MAX_ROW_BYTES))
-    source = _Lines(stream)
-    lines = iter(source)
-    filled_lines = (line for line in lines if line.strip(DELIMITERS + '" \n'))
-    header = next(filled_lines, "")
+    blocks = _Blocks(stream)
+    lines = chain.from_iterable(blocks)
+    filled_lines = ((index, line) for index, line in enumerate(lines) if line.strip(DELIMITERS + '" \n'))
+    num_skipped_lines, header = next(filled_lines, (0, ""))
     if announced := EXCEL_DELIMITER.fullmatch(header):
-        header = next(filled_lines, "")
+        num_skipped_lines, header = next(filled_lines, (0, ""))
     if not header:
         return
     delimiter = announced[1] if announced else _find_delimiter(header, suffix)
@@ -72,8 +71,8 @@ def iter_csv_rows(stream: IO[bytes], suffix: str, rows: RowReader) -> Iterator[R
     indices = {name: names.index(name) for name in columns.names}
 
     while True:
-        source.start_row()
-        first_line = source.number + 1
+        blocks.start_row()
+        first_line = num_skipped_lines + reader.line_num + 1
         row: Row
         try:
             cells = next(reader)
@@ -82,7 +81,7 @@ def iter_csv_rows(stream: IO[bytes], suffix: str, rows: RowReader) -> Iterator[R
         except csv.Error as error:
             # A stray quote swallows the lines up to the next one, and each of them may have been a row.
             row = DataError(f"line {first_line}: a quote is out of place ({error}).", hint=QUOTING_ADVICE)
-            yield from (row for _ in range(first_line, source.number + 1))
+            yield from (row for _ in range(first_line, num_skipped_lines + reader.line_num + 1))
             continue
         if not any(map(str.strip, cells)):
             continue

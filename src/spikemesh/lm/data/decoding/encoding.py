@@ -51,7 +51,7 @@ def find_problem(text: bytes) -> DataError | None:
     """Return the reason why a model must not train on these bytes, if there is one."""
     if b"\0" in text:
         return NotText(REASON_BINARY)
-    if b"-" in text and PRIVATE_KEY.search(text):
+    if b"PRIVATE KEY-----" in text and PRIVATE_KEY.search(text):  # The first search is the faster one.
         return NotText("contains a private key, which could leak through the shared model")
     try:
         text.decode()

@@ -124,10 +124,13 @@ class RowReader:
         return explain_missing_text(row, self.column) if columns is None else self.read_columns(row, columns)
 
     def read_columns(self, row: Mapping[Any, object], columns: Columns) -> Row:
-        value = row[columns.text]
+        value: Any = row[columns.text]
         try:
             if columns.prompts:
                 return self._read_example(row, columns)
+            is_list_alone = isinstance(value, list) and not row.get(columns.system)
+            if is_list_alone and (simple := conversations.format_simple_turns(value)):
+                return Conversation(value, None, row.get(columns.tools), self._encode(simple), is_simple=True)
             if (turns := self._find_turns(value)) is not None:
                 return self._read_conversation(turns, row, columns)
             if columns.system or columns.tools:
