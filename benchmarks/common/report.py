@@ -20,6 +20,7 @@ import functools
 import importlib.metadata
 import json
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -147,8 +148,10 @@ class Report:
         self.begin(f"{self._script}, the result after {name}")
 
     def _build_document(self) -> dict[str, object]:
+        # A result is published, so it keeps only the last part of a path on this machine.
+        arguments = [re.sub(r"(^|=)/.*/(?=.)", r"\1", argument) for argument in self._arguments]
         return {
-            "command": " ".join(("python -m benchmarks", self._script, *self._arguments)),
+            "command": " ".join(("python -m benchmarks", self._script, *arguments)),
             "date": datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d"),
             "commit": describe_commit(),
             **({"run_commits": sorted(run_commits)} if run_commits else {}),

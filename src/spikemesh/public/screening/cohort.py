@@ -14,6 +14,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from spikemesh.public.protocol import Rejection
+from spikemesh.public.screening.copies import count_copies
 from spikemesh.public.screening.loss_test import Share
 from spikemesh.public.screening.peers import RecentUpdates, compute_token_limit, find_typical
 from spikemesh.public.screening.scores import Measurement
@@ -91,19 +92,21 @@ class Cohort:
         return self._token_rms * math.sqrt(self.get_tokens(key))
 
 
-def weigh(cohort: Cohort, mean_speed: float, tensor_spans: Sequence[slice]) -> dict[bytes, Share]:
-    """Clip each update, and scale it to a norm in proportion to its tokens.
+def weigh(cohort: Cohort, mean_speed: float, tensor_spans: Sequence[slice], secret_seed: int) -> dict[bytes, Share]:
+    """Clip each update, and scale it to a norm in proportion to its tokens. Copies share one weight.
 
     Args:
         mean_speed: The tokens of an update that is not scaled. One with more is not scaled up, so its norm grows only
             with the square root of its tokens.
+        secret_seed: See `count_copies`.
     """
     peers = cohort.standings.get_peers(cohort.active_keys)
     typical_size = find_typical(((peer.size, peer.num_counted_tokens) for peer in peers), expected=1.0)
     size_limit = max(MAX_SIZE_RATIO * typical_size, MIN_SIZE_LIMIT)
     lengths = np.array([span.stop - span.start for span in tensor_spans])
     shares = {}
-    for key, submitted in list(cohort.updates.items()):
+    copies = count_copies([submitted.delta for submitted in cohort.updates.values()], secret_seed)
+    for (key, submitted), num_copies in zip(list(cohort.updates.items()), copies, strict=True):
         measurement = cohort.measurements[key]
         max_rms = cohort.estimate_rms(key) * size_limit * cohort.standings.compute_trust(key)
         tensor_rms = np.sqrt(measurement.squares / lengths)
@@ -116,7 +119,7 @@ def weigh(cohort: Cohort, mean_speed: float, tensor_spans: Sequence[slice]) -> d
         scaled = np.flatnonzero(factors < 1).tolist()
         multipliers = [LrMultiplier(tensor_spans[index], factors[index]) for index in scaled]
         delta = Clipped(TimesLr(submitted.delta, multipliers), MAX_VALUE_RATIO * max_rms)
-        factor = math.sqrt(min(1.0, cohort.get_tokens(key) / mean_speed))
+        factor = math.sqrt(min(1.0, cohort.get_tokens(key) / mean_speed)) / num_copies
         shares[key] = Share(delta, factor, rms)
     return shares
 

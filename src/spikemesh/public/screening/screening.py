@@ -9,6 +9,7 @@ Shape letters: A is the number of trainable parameters, and P that in a fragment
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import partial
@@ -28,7 +29,7 @@ from spikemesh.public.screening.standings import MIN_TRUST, Standings
 from spikemesh.public.screening.vectors import Part
 from spikemesh.swarm.crdt import AggregateEntry, Update
 from spikemesh.swarm.crdt.aggregates import compute_aggregate_fraction
-from spikemesh.utils.coordinates import Vector
+from spikemesh.utils.coordinates import CHUNK_COORDINATES, Vector
 from spikemesh.utils.files.scratch import Blob
 
 MAX_REMOVALS = 3
@@ -106,6 +107,7 @@ class Screening:
             self._fragments.append(_FragmentState(outer))
         self._recent = RecentUpdates()
         self._gradient = ShortVector(num_coordinates)
+        self._secret_seed = 0
         self._is_gradient_due = True
         self._standings = Standings(len(fragments))  # Other threads read it, so it is replaced instead of changed.
 
@@ -151,6 +153,7 @@ class Screening:
         """
         if self._is_gradient_due:  # The model's passes do not shrink with a fragment, so one serves a whole round.
             add_gradient_(self._gradient, self._model.compute_gradient(theta), self._model.lr_multipliers)
+            self._secret_seed = zlib.crc32(self._gradient[:CHUNK_COORDINATES].data)  # No guest knows that sample.
             self._is_gradient_due = False
 
         round_rms = max(self._model.estimate_change(progress), MIN_EXPECTED_CHANGE)
@@ -213,7 +216,7 @@ class Screening:
             return None, ()
         fragment = state.outer.fragment
         mean_speed = compute_mean_speed(self._list_tokens(cohort))
-        shares = weigh(cohort, mean_speed, fragment.tensor_spans)
+        shares = weigh(cohort, mean_speed, fragment.tensor_spans, self._secret_seed + fragment.index)
         if not shares:
             return None, ()
 
