@@ -104,6 +104,7 @@ class Code(StrEnum):
     COHORT_CLOSED = auto()
     HARMFUL_GUESTS = auto()
     STEP_SHORTENED = auto()
+    OUTER_LR_CHANGED = auto()
     AGGREGATE_WITHHELD = auto()
     AGGREGATION_FAILED = auto()
 
@@ -160,6 +161,7 @@ class Code(StrEnum):
     CHECKPOINT_MATCHED = auto()
     DEFAULT_USED = auto()
     NEWER_SETTINGS_KEPT = auto()
+    LEARNING_RATE_LOWERED = auto()
     EARLIER_HISTORY_LOST = auto()
 
     # Events of checking this machine before a node starts

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from itertools import pairwise
+from itertools import chain, count, groupby, pairwise
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, create_autospec
 
 import pytest
 from msgspec.structs import replace
@@ -18,6 +18,7 @@ from spikemesh.public.guest.choice import rank_aggregators
 from spikemesh.public.guest.guest import MAX_POLL_S, MIN_TRANSFER_PATIENCE_S
 from spikemesh.public.limits import CLOSING_SHARE
 from spikemesh.public.protocol import Rejection
+from spikemesh.public.screening.screening import Screening
 from spikemesh.run.monitor.collect import collect_statistics
 from spikemesh.run.monitor.health import find_notices
 from spikemesh.swarm.codec.records import MAX_TOKENS
@@ -95,6 +96,24 @@ async def test_aggregator_warns_if_it_takes_less_than_a_quarter_of_a_step(
     await mesh.wait_until(lambda: guest.num_used == 1, timeout_s=30)
     notices = mesh.find_events(0, Code.STEP_SHORTENED)
     assert [notice.fields["length"] for notice in notices if notice.level == "warning"] == lengths
+
+
+@pytest.mark.genesis(replace(PUBLIC_GENESIS, budget_tokens=10**9, round_tokens=ROUND_TOKENS))
+async def test_aggregator_shortens_its_steps_while_the_validation_loss_has_risen(
+    mesh: Mesh, model: QuadraticModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    close = create_autospec(Screening.close_cohort, side_effect=Screening.close_cohort)
+    monkeypatch.setattr(Screening, "close_cohort", close)
+    losses = chain([1.0, 1.1, 1.2, 1.1], count(0.9, -0.01))
+    await mesh.join(0, screening=model.screening, score=lambda weights, progress: next(losses))
+    guest = await join_guest(mesh, model)
+
+    await guest.train(40)
+
+    used = [factor for factor, _ in groupby(call.kwargs["lr_factor"] for call in close.call_args_list)]
+    assert used == pytest.approx([1, 0.5, 0.25, 0.35, 0.5, 0.71, 1], abs=0.01)
+    notices = mesh.find_events(0, Code.OUTER_LR_CHANGED)
+    assert (notices[0].level, notices[0].fields["factor"]) == ("warning", 0.5)
 
 
 async def test_aggregator_returns_its_freed_memory_after_each_cohort(

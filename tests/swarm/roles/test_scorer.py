@@ -146,10 +146,19 @@ async def test_a_slow_run_is_scored_by_the_clock_unless_it_has_no_budget(mesh: M
 
 
 @pytest.mark.genesis(replace(GENESIS, budget_tokens=10**9, round_tokens=1, is_public=True))
-async def test_a_public_run_is_scored_after_its_first_update(mesh: Mesh) -> None:
-    sealer = await mesh.join(0, score=score)
-    await train(mesh, 0, 3, period_s=2 * MIN_INTERVAL_S)
-    assert list_tokens(sealer) == [1]
+async def test_a_public_run_is_scored_often_after_its_start_a_change_and_a_rise(mesh: Mesh) -> None:
+    loss = 1.0
+    sealer = await mesh.join(0, score=lambda weights, progress: loss)
+    await train(mesh, 0, 14, period_s=2 * MIN_INTERVAL_S)
+    assert list_tokens(sealer) == [1, 2, 3, 5, 8, 12]
+
+    await mesh.decide(Steer(Settings(learning_rate=0.5)))
+    await train(mesh, 0, 10, period_s=2 * MIN_INTERVAL_S)
+    assert list_tokens(sealer)[6:] == [15, 16, 17, 19, 22]
+
+    loss = 1.1
+    await train(mesh, 0, 8, period_s=2 * MIN_INTERVAL_S)
+    assert list_tokens(sealer)[11:] == [26, 27, 28, 29, 31]
 
 
 def is_scoring(work: Callable[..., Any]) -> bool:

@@ -22,6 +22,7 @@ from spikemesh.public.aggregator.slots import GRACE_ROUNDS
 from spikemesh.public.fragments import split_model
 from spikemesh.public.limits import find_rejection
 from spikemesh.public.protocol import Rejection
+from spikemesh.public.screening.brake import compute_lr_factor
 from spikemesh.public.screening.cohort import Submitted
 from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.public.screening.screening import ClosedCohort, Screening
@@ -65,10 +66,12 @@ class Aggregator:
         context = node.context
         self._context = context
         self._model = model
+        self._sealer = node.sealer
         self._screening: RunScreening | None = None  # Most nodes never need one.
         self._lock = asyncio.Lock()
         self._is_running = False
         self._failed_fragments = set[int]()  # Those whose waiting cohort could not be screened.
+        self._lr_factor = 1.0  # That of the last cohort.
         self._member_bytes = 0  # The size of the members' updates that have arrived during this round.
         genesis = context.ledger.genesis
         fragments = split_model(genesis.tensors, genesis.num_fragments)
@@ -265,8 +268,9 @@ class Aggregator:
         rejections: Sequence[Rejection | None] = [None] * len(cohort)
         scaled_down = set[bytes]()
         has_published = False
+        self._follow_curve()
         try:
-            closed = await context.offload(_screen, screening, context, cohort, replica)
+            closed = await context.offload(_screen, screening, context, cohort, replica, self._lr_factor)
         except MEASURING_ERRORS as error:
             self._report_outage(error)
             # The cohort waits for the end of the outage, but only once, in case the cohort itself is the cause.
@@ -307,6 +311,15 @@ class Aggregator:
         context.events.emit(Notice.debug(Code.COHORT_CLOSED, text, num_updates=len(cohort), num_used=num_used))
         return has_published
 
+    def _follow_curve(self) -> None:
+        """Set the brake by the validation curve, and tell the organizer when it changes."""
+        # The validation set is from the first dataset, so another one can raise its loss without any fault.
+        curve = self._sealer.curve if self._context.ledger.roster.settings.dataset is None else ()
+        lr_factor = compute_lr_factor(point.loss_nats for point in curve)
+        if lr_factor != self._lr_factor:
+            self._context.events.emit(_describe_brake(lr_factor, is_tighter=lr_factor < self._lr_factor))
+        self._lr_factor = lr_factor
+
     def _report_withheld(self, reason: str) -> None:
         self._context.events.emit(
             Notice.info(Code.AGGREGATE_WITHHELD, f"withheld an aggregate, because {reason}", reason=reason)
@@ -331,7 +344,9 @@ class Aggregator:
             self.outage = None
 
 
-def _screen(screening: Screening, context: NodeContext, updates: Sequence[Submitted], replica: Replica) -> ClosedCohort:
+def _screen(
+    screening: Screening, context: NodeContext, updates: Sequence[Submitted], replica: Replica, lr_factor: float
+) -> ClosedCohort:
     """Screen a cohort on the weights of `replica`. This blocks."""
     records = replica.records
     budget_tokens = records.budget_tokens or math.inf
@@ -341,6 +356,7 @@ def _screen(screening: Screening, context: NodeContext, updates: Sequence[Submit
         num_aggregators=max(1, len(records.roster.sealers)),
         progress=records.num_tokens / budget_tokens,
         unlimited_keys=set(records.roster.settings.unlimited_guests or ()),
+        lr_factor=lr_factor,
     )
     # A node's heap never shrinks by itself (`keep_freed_memory`), so it would keep the size of its busiest cohort.
     release_freed_memory()
@@ -364,6 +380,18 @@ def _describe_short_step(length: float) -> Notice:
         "dataset, or all of its guests may be hostile (`spikemesh admin members FOLDER`)."
     )
     return Notice.warning(Code.STEP_SHORTENED, text, hint=hint, length=length)
+
+
+def _describe_brake(lr_factor: float, *, is_tighter: bool) -> Notice:
+    steps = f"this aggregator now takes {lr_factor:.0%} of each step"
+    if not is_tighter:
+        return Notice.info(Code.OUTER_LR_CHANGED, f"the validation loss has recovered, so {steps}", factor=lr_factor)
+    hint = (
+        "The steps grow again once the loss reaches a new low. If this repeats, the guests would do better at a lower "
+        "learning rate (`spikemesh admin steer FOLDER --lr RATE`)."
+    )
+    text = f"the validation loss has risen, so {steps}"
+    return Notice.warning(Code.OUTER_LR_CHANGED, text, hint=hint, factor=lr_factor)
 
 
 def _derive_secret(context: NodeContext) -> bytes:

@@ -136,6 +136,7 @@ class OuterStep:
         num_workers: float,
         fraction: float,
         delay: float = 0.0,
+        lr_factor: float = 1.0,
     ) -> Aggregate:
         """Take an outer step, and compress it.
 
@@ -146,8 +147,9 @@ class OuterStep:
             num_workers: The number of workers in the whole run.
             fraction: The fraction of the fragment's coordinates that the aggregate changes.
             delay: See `compute_outer_lr`.
+            lr_factor: Multiplies only the step. See `compute_lr_factor`.
         """
-        step = self.calculate(partial(self._compute_step, total, length, num_workers, delay))
+        step = self.calculate(partial(self._compute_step, total, lr_factor * length, num_workers, delay))
         remainder = np.zeros_like(step) if previous is None else to_numpy(previous)
         remainder *= np.float32(length)
         remainder += step

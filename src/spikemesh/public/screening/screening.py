@@ -139,6 +139,7 @@ class Screening:
         num_aggregators: int,
         progress: float,
         unlimited_keys: Set[bytes] = frozenset(),
+        lr_factor: float = 1.0,
     ) -> ClosedCohort:
         """Score, clip and add up the `updates`, and take an outer step.
 
@@ -150,6 +151,7 @@ class Screening:
             num_aggregators: The number of the run's aggregators, including this one.
             progress: The fraction of the run's budget that is spent.
             unlimited_keys: The keys whose limit on tokens the admin has lifted.
+            lr_factor: Multiplies the outer learning rates. See `compute_lr_factor`.
         """
         if self._is_gradient_due:  # The model's passes do not shrink with a fragment, so one serves a whole round.
             add_gradient_(self._gradient, self._model.compute_gradient(theta), self._model.lr_multipliers)
@@ -161,7 +163,7 @@ class Screening:
         state = self._fragments[cohort.fragment]
         cohort.limit_tokens(unlimited_keys)
         self._reject_untrusted(cohort, state.outer.fragment)
-        trial, entries = self._find_harmless_aggregate(cohort, state, theta, num_aggregators)
+        trial, entries = self._find_harmless_aggregate(cohort, state, theta, num_aggregators, lr_factor)
 
         cohort.standings.forget_oldest()
         self._standings = cohort.standings
@@ -209,7 +211,14 @@ class Screening:
                 standings.demote(key)
 
     def _find_harmless_aggregate(
-        self, cohort: Cohort, state: _FragmentState, theta: Vector, num_aggregators: int, *, num_removals: int = 0
+        self,
+        cohort: Cohort,
+        state: _FragmentState,
+        theta: Vector,
+        num_aggregators: int,
+        lr_factor: float,
+        *,
+        num_removals: int = 0,
     ) -> tuple[Trial | None, tuple[AggregateEntry, ...]]:
         """Return the aggregate to publish, if there is one, and its entries."""
         if not cohort.updates:
@@ -226,6 +235,7 @@ class Screening:
             num_workers=self._count_workers(cohort, num_aggregators),
             fraction=compute_aggregate_fraction(num_aggregators),
             delay=find_delay(cohort),
+            lr_factor=lr_factor,
         )
         test = LossTest(self._model, theta, fragment.span, len(self._fragments), compute_aggregate)
         trial = test.try_aggregate(shares)
@@ -240,7 +250,9 @@ class Screening:
                 cohort.reject(key, Rejection.HARMFUL)
                 cohort.standings.condemn(key)
             del trial  # This frees its vectors.
-            return self._find_harmless_aggregate(cohort, state, theta, num_aggregators, num_removals=num_removals + 1)
+            return self._find_harmless_aggregate(
+                cohort, state, theta, num_aggregators, lr_factor, num_removals=num_removals + 1
+            )
 
         if shorter := test.shorten(shares):
             return shorter, list_entries(cohort, shares)

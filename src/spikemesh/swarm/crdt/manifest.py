@@ -27,6 +27,9 @@ from spikemesh.utils.coordinates import count_chunks
 MAX_POINTS = 100
 """A longer curve is thinned, so that manifests do not grow with the length of a run."""
 
+RISEN_LOSS_RATIO = 1.03
+"""A validation loss above this multiple of the best one has *risen*."""
+
 
 class CurvePoint(msgspec.Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
     """A point of the validation curve: the merged model's loss on the run's validation set.

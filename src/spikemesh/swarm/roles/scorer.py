@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from spikemesh.errors import ModerationError, SpikemeshError
 from spikemesh.notices import Code, Notice
 from spikemesh.swarm.codec.curve import is_valid_loss, sign_point
-from spikemesh.swarm.crdt.manifest import CurvePoint, get_scored_tokens
+from spikemesh.swarm.crdt import Roster
+from spikemesh.swarm.crdt.manifest import RISEN_LOSS_RATIO, Curve, CurvePoint, get_scored_tokens
 from spikemesh.swarm.crdt.records import MAX_COUNTER
 from spikemesh.swarm.roles.sealer import Sealer, compute_turn_s
 from spikemesh.swarm.sync.backend import NodeContext
@@ -31,6 +33,12 @@ because that call raises an exception to stop it.
 POINTS_PER_BUDGET = 32
 MAX_PERIOD_S = 3600.0
 """A point is due after each such fraction of the budget, and after this time if the model has been trained since."""
+
+WATCH_RATIO = 1.5
+"""In a public run, a point is also due whenever the tokens since the last cause for concern have grown by this factor.
+
+Its aggregators brake by the curve, and a loss rises most often at the start or after a change.
+"""
 
 PERIOD_COORDINATES = 200_000_000
 """A larger model has a longer period. Each point takes a seal, for which all nodes write the whole sum to disk."""
@@ -49,6 +57,19 @@ RETRY_S = 60.0
 def compute_period_s(num_coordinates: int) -> float:
     """Return the time after which a point is due, however little of the budget has been spent."""
     return MAX_PERIOD_S * max(1.0, num_coordinates / PERIOD_COORDINATES)
+
+
+def find_concern_tokens(curve: Curve, roster: Roster, num_tokens: int) -> int:
+    """Return the tokens at which the admin last changed the training, or at which the loss began its current rise."""
+    concerns = [0]
+    for body, steering in roster.steerings:
+        changes = steering.changes
+        if changes.learning_rate or changes.budget_tokens or changes.round_s:
+            concerns.append(body.num_tokens)
+    limit = RISEN_LOSS_RATIO * min((point.loss_nats for point in curve), default=0.0)
+    risen = list(itertools.takewhile(lambda point: point.loss_nats > limit, reversed(curve)))
+    concerns += [point.num_tokens for point in risen[-1:]]
+    return max(tokens for tokens in concerns if tokens < num_tokens)  # A rollback may have undone the others.
 
 
 class _Stopped(Exception):
@@ -147,8 +168,10 @@ class Scorer:
         num_tokens = records.num_merged_tokens
         if budget is None or records.waiting or not scored_tokens < num_tokens <= MAX_COUNTER:
             return False
-        if not scored_tokens and self._ledger.genesis.is_public:  # Its page should show a loss from the start.
-            return True
+        if self._ledger.genesis.is_public:
+            start_tokens = find_concern_tokens(self._sealer.curve, records.roster, num_tokens)
+            if num_tokens - start_tokens >= WATCH_RATIO * (scored_tokens - start_tokens):
+                return True
         if records.is_budget_spent or now_s - self._scored_at_s >= compute_period_s(self._ledger.num_coordinates):
             return True
         return POINTS_PER_BUDGET * num_tokens // budget > POINTS_PER_BUDGET * scored_tokens // budget

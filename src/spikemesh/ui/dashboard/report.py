@@ -36,6 +36,7 @@ SHAREABLE_EVENTS = frozenset(
         Code.DISK_NEARLY_FULL,
         Code.GUEST_WORK_UNUSED,
         Code.HARMFUL_GUESTS,
+        Code.OUTER_LR_CHANGED,
         Code.LOSS_RISEN,
         Code.MODEL_SCORED,
         Code.NEURONS_SILENT,

@@ -29,11 +29,6 @@ BUDGET_TOKENS = 100_000_000
 NUM_ROUNDS = 3
 """The guest gets credit for this many rounds, both before and after its pause."""
 TIMEOUT_S = 600.0
-LR_DIVISOR = 10
-"""At its full rate, a lone guest can move a small model so far in one round that its compressed update does harm.
-
-A faster device makes that more likely, so the report would blame a card that works.
-"""
 MAX_LOSS_RATIO = 1.1
 """The validation curve begins after the first rounds, and so short a run need not improve on those."""
 
@@ -66,9 +61,6 @@ def report_public_run(
     run_folder = RunFolder(folder / "aggregator")
     create_requested_run(run_folder, _make_request(options.model, preset, overrides))
     run = Run(run_folder, LANGUAGE_MODEL)
-    learning_rate = run.settings().learning_rate
-    assert learning_rate is not None
-    run.steer(lr=learning_rate / LR_DIVISOR)
     values = {"bind": "127.0.0.1:0", "relay": "none", "device": options.device, "precision": options.precision}
     flags = [f"--set={name}={value}" for name, value in values.items()]
     flags.append("--set=pause-on-battery=false")
