@@ -114,6 +114,21 @@ def test_a_public_run_keeps_its_name_credit_and_settings_over_generations(
     assert genesis.name == "Closed" and genesis.train["learning_rate"] == 0.001
 
 
+@pytest.mark.parametrize(
+    ("tokens", "overrides", "factor"),
+    [(400, {}, 1), (100, {}, 1 / 2), (4, {}, 1 / 10), (4, {"train.learning_rate": 0.07}, 1)],
+)
+def test_a_short_continuation_starts_at_a_lower_rate(
+    old: spikemesh.Run, tmp_path: Path, tokens: int, overrides: dict[str, float], factor: float
+) -> None:
+    for signer in range(1, 5):
+        contribute(old.path, signer, "ada")
+
+    new = spikemesh.create(tmp_path / "new", init_from=old, public=False, tokens=tokens, overrides=overrides)
+
+    assert new.settings().learning_rate == pytest.approx(factor * old.settings().learning_rate)
+
+
 @pytest.mark.long
 def test_a_restore_point_passes_on_its_own_credit_and_the_newest_decisions(
     old: spikemesh.Run, tmp_path: Path, caplog: pytest.LogCaptureFixture

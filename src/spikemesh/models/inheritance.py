@@ -8,6 +8,7 @@ overrides ask for a larger shape (see `spiking/model/growth.py`).
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +36,9 @@ from spikemesh.run.create import read_inherited_options
 from spikemesh.run.merged_weights import read_merged_weights
 from spikemesh.utils.coordinates import Vector, iter_spans
 from spikemesh.utils.progress import Progress
+
+MAX_SHORT_SHARE = 1 / 2
+"""A run is short if its budget is at most this share of the tokens that the earlier one has trained."""
 
 
 @dataclass(frozen=True)
@@ -89,10 +93,10 @@ class PretrainedModel:
                 "cannot be changed. To use another tokenizer, start from new weights"
             )
         source_values = flatten_sections({"model": config.to_dict()})
+        is_users_preset = preset is not None
         if preset is None and earlier is not None:
             source_values |= earlier.inherit_config(public=public)
         else:
-            is_users_preset = preset is not None
             preset = preset or find_closest_preset(config)
             if preset in PRESET_NAMES and not isinstance(family, SpikingFamily):
                 raise ValueError(f"the preset {preset} describes a spiking model. Omit it, or pass a TOML file")
@@ -117,6 +121,11 @@ class PretrainedModel:
             raise ValueError(
                 f"the weights of {source} are for {_format_values(old)} and do not fit {_format_values(new)}"
             )
+        if not (is_users_preset or grows or "train.learning_rate" in overrides):
+            # A model file does not say for how long it has trained, so its preset's budget stands in.
+            usual_tokens = int(str(source_values["train.budget_tokens"]))
+            trained_tokens = usual_tokens if earlier is None else earlier.records.num_merged_tokens
+            configs = _fit_learning_rate(configs, trained_tokens, on_notice)
         if grows:
             _check_growth(source, config, configs.model)
             on_notice(_describe_growth(family, configs.family))
@@ -125,6 +134,21 @@ class PretrainedModel:
         if file_weights is None:
             return cls(configs, _iter_tensors(family, read_merged_weights(source).theta), preset)
         return cls(configs, ((name, file_weights.get_floats(name)) for name in file_weights.tensors), preset)
+
+
+def _fit_learning_rate(configs: Preset, trained_tokens: int, on_notice: Callable[[Notice], None]) -> Preset:
+    """Lower an inherited rate if the new run is shorter than the old one, and so could not recover from the peak.
+
+    The rate falls with the square root of their ratio.
+    """
+    train = configs.train
+    learning_rate = float(f"{train.learning_rate * math.sqrt(train.budget_tokens / max(1, trained_tokens)):.2g}")
+    if train.budget_tokens > MAX_SHORT_SHARE * trained_tokens or learning_rate >= train.learning_rate:
+        return configs
+    text = f"the learning rate is {learning_rate:g} instead of {train.learning_rate:g}, because this run is short"
+    hint = "To choose another, pass --set train.learning_rate=RATE."
+    on_notice(Notice.info(Code.LEARNING_RATE_LOWERED, text, hint=hint, learning_rate=learning_rate))
+    return Preset(configs.family, train.replace(learning_rate=learning_rate), configs.outer)
 
 
 def _read_spiking_file(source: Path) -> ModelWeights:
