@@ -450,3 +450,16 @@ def test_command_plans_a_dense_model_from_its_file(run: Run, tmp_path: Path) -> 
     broken.write_text(BIGRAMS.replace("Embedding", "Linear"))
     code, _, err = run("plan", "--model", broken)
     assert code != 0 and "family 'broken' has failed" in err
+
+
+@pytest.mark.parametrize(("tokens", "is_warned"), [("100k", True), ("100B", False)])
+def test_init_repeats_the_warning_of_too_few_rounds(
+    run: Run, tmp_path: Path, text: Path, tokens: str, is_warned: bool
+) -> None:
+    options = ("--public", "--preset", "tiny", "--tokens", tokens)
+    planned = re.findall("Warning: the budget lasts only.*", run("plan", *options, "--workers", "5")[1])
+
+    code, output, *_ = run("init", tmp_path / "run", *options, "--guests", "5", "--data", text)
+
+    assert code == 0 and len(planned) == is_warned
+    assert re.findall("Warning: the budget lasts only.*", output) == planned

@@ -5,6 +5,7 @@ This module validates the options and prints the next steps. `lm.create` does th
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -278,6 +279,7 @@ def init(
         path = create_site(run, draft)
         print_gaps(run, draft, path)
         _print_rounds(run)
+        _warn_of_too_few_rounds(run, guests or DEFAULT_GUESTS)
         _print_public_steps(run, path)
 
 
@@ -370,6 +372,22 @@ def _print_rounds(run: RunFolder) -> None:
     print(f"a round lasts {format_duration(round_s)}, and your node has slots for {slots} at {link.describe()}")
     monthly = format_bytes(estimate_typical_costs(roster).monthly_bytes)
     print(f"a guest who trains all month moves about {monthly}, besides the dataset")
+
+
+def _warn_of_too_few_rounds(run: RunFolder, num_guests: int) -> None:
+    from spikemesh.lm.plan.aggregator import NoSlots
+    from spikemesh.lm.plan.default_round import choose_founder_link
+    from spikemesh.lm.plan.planner import Scenario, plan_run
+    from spikemesh.lm.presets import read_preset
+    from spikemesh.ui.cli.commands.plan import GUEST_MBIT
+    from spikemesh.ui.cli.render.speedup import describe_waste
+
+    link = choose_founder_link(run.read_config())
+    scenario = Scenario(num_workers=num_guests, mbit=GUEST_MBIT, is_public=True, link=link)
+    with contextlib.suppress(NoSlots):  # The line about the slots has said so.
+        plan = plan_run(read_preset(run.read_genesis()), scenario)
+        if plan.num_rounds < plan.num_needed_rounds:
+            print(describe_waste(plan))
 
 
 def _print_public_steps(run: RunFolder, site_path: Path) -> None:

@@ -10,14 +10,13 @@ import math
 import sys
 from collections.abc import Iterator, Mapping
 from functools import partial
-from itertools import groupby
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
 
 from spikemesh.errors import require_extras
-from spikemesh.lm.plan.speedups import LATE_DELAY, LATE_SPEEDUPS, MEASURED_DELAY, MEASURED_MODELS, MEASURED_SPEEDUPS
+from spikemesh.lm.plan.speedups import MEASURED_SPEEDUPS
 from spikemesh.lm.presets import DEFAULT_PRESET, Preset, parse_overrides, with_budget
 from spikemesh.run.config.link import DEFAULT_GUESTS
 from spikemesh.run.config.node_config import NodeConfig
@@ -35,6 +34,7 @@ from spikemesh.ui.cli.options import (
     complete_preset,
     join_columns,
 )
+from spikemesh.ui.cli.render.speedup import describe_waste, iter_speedup_rows
 from spikemesh.ui.cli.render.text import escape_name, format_model_options, print_json
 from spikemesh.ui.display.formatting import format_percent
 from spikemesh.ui.display.progress import show_progress
@@ -224,7 +224,7 @@ def plan(
         "Each node": _iter_node_rows(result),
         **public_sections,
         "The run": _iter_run_rows(result),
-        "Measured speedups": _iter_speedup_rows(result),
+        "Measured speedups": iter_speedup_rows(result),
         "Inputs": _iter_input_rows(result),
     }
     for title, rows in sections.items():
@@ -248,7 +248,7 @@ def plan(
             f"{factor:,.1f}. To avoid that, raise train.inner_steps or lower outer.topk_fraction."
         )
     if result.num_rounds < result.num_needed_rounds:
-        print(f"\n{_describe_waste(result)}")
+        print(f"\n{describe_waste(result)}")
     if public and timing.duration_s < SHORT_RUN_S:
         print(
             f"\nWarning: the budget is spent after {format_duration(timing.duration_s)}, before most guests have "
@@ -348,20 +348,6 @@ def _iter_node_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     yield "download to join", f"{format_bytes(plan.join_bytes)} at the end of the run"
 
 
-def _describe_waste(plan: RunPlan) -> str:
-    """Say that the budget has too few rounds for so many workers, and what would give it enough."""
-    num_workers = plan.scenario.num_workers
-    needed_tokens = plan.num_needed_rounds * num_workers * plan.round_tokens
-    round_option = "outer.round_s" if plan.scenario.is_public else "train.inner_steps"
-    return (
-        f"Warning: the budget lasts only {format_count(plan.num_rounds, 'round')}, so much of the workers' training "
-        f"would be wasted. As a rule of thumb, {num_workers:,} workers need {plan.num_needed_rounds:,} rounds. Raise "
-        f"the budget to about {format_tokens(needed_tokens)} tokens (--tokens), or use at most "
-        f"{format_count(plan.num_useful_workers, 'worker')}. Lowering {round_option} also gives more rounds, but costs "
-        "traffic."
-    )
-
-
 def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     text = format_bytes(plan.text_bytes)
     yield "budget", f"{format_tokens(plan.num_tokens)} tokens, or {text} of text"
@@ -385,26 +371,6 @@ def _iter_run_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     budget_gb = plan.budget_bytes / 1e9
     title = get_sealer_title(is_public=plan.scenario.is_public)
     yield f"{title.plural} may be away", f"{away} (more if every node's keep-gb is above {budget_gb:.3g})"
-
-
-def _iter_speedup_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
-    yield "speedup", "the time that one tuned worker needs for a swarm's loss, over the swarm's time"
-    for swarm, results in groupby(
-        MEASURED_SPEEDUPS, lambda result: (result.num_workers, result.worker, result.num_rounds)
-    ):
-        num_workers, worker, num_rounds = swarm
-        speedups = ", ".join(f"{result.speedup:.1f} ({result.model})" for result in results)
-        yield f"  {format_count(num_workers, worker)}", f"in {num_rounds} rounds: {speedups}"
-    late = ", ".join(
-        f"{result.speedup:.1f} ({result.num_workers} guests in {result.num_rounds} rounds)" for result in LATE_SPEEDUPS
-    )
-    yield "  with a longer delay", f"{late}, at {LATE_DELAY:.2f} rounds instead of {MEASURED_DELAY:.2f}"
-    if plan.speedup is not None:
-        yield "these guests", f"about {plan.speedup:.1f} with such a model, at their delay and number of rounds"
-    yield "source", f"{MEASURED_MODELS}. A larger one may differ"
-    most_workers = max(result.num_workers for result in MEASURED_SPEEDUPS)
-    if plan.scenario.num_workers > most_workers:
-        yield "", f"Nobody has measured whether more than {most_workers} workers learn any faster."
 
 
 def _iter_input_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
