@@ -9,6 +9,7 @@ guests of `sparse-1b` (`public_run --part delay`). The parts are:
     spiking              1, 4 and 32 guests for 240 rounds on the books, with 0.2 M parameters (an hour)
     spiking.seeds        the 32 guests of `spiking` and their lone worker with three seeds (an hour per seed)
     spiking.crowd        128 guests for 120 rounds (an hour)
+    long_rounds          1 and 16 guests of `spiking` in 60 rounds of 64 steps, against AdamW and Muon (an hour)
     transformer          the same as `spiking` with a transformer (45 minutes)
     small_cards          4 guests of the transformer for 60 rounds, of whom none, all or half use Adafactor (5 minutes)
     SETUP.peers          the largest swarm against a lone worker with Muon, and a data-parallel cluster
@@ -38,6 +39,7 @@ from benchmarks.swarm.speedup_parts.processes import measure_processes
 from benchmarks.swarm.speedup_parts.reference import LoneCurve, Setting, find_segment, interpolate_between
 from benchmarks.swarm.speedup_parts.runs import Lab, Overrides, Result, Setup, SwarmRun
 from benchmarks.swarm.speedup_parts.setups import (
+    LONG_ROUNDS,
     MUON,
     SHORT,
     SHORT_MEMBERS,
@@ -57,6 +59,8 @@ SEEDS = (1, 2, 3)
 
 TARGETS = {("spiking", "guests32"): 15.0, ("short", "guests64"): 6.0}
 """The speedups that some swarms should reach, by their setup and name."""
+LONG_ROUNDS_TARGETS = {1: 0.95, 16: 8.0}
+"""The same for the part `long_rounds`, by the number of guests."""
 MIN_ADAFACTOR_PERCENT = 85.0
 """The share of the speedup that guests should keep with Adafactor."""
 
@@ -180,6 +184,26 @@ def measure_peers(setup: Setup, report: Report, lab: Lab) -> None:
     report.record(f"{name}.speedup", speedup, "times", note="over one tuned AdamW worker")
 
 
+def measure_long_rounds(report: Report, lab: Lab) -> None:
+    """Each swarm trains at the preset's rate, and at the one that is best for a lone worker with the same batch."""
+    lone_setting = Setting(batch_size=4, lr_exponent=-2)
+    adamw = make_adamw_curve(lab, SPIKING)
+    muon = make_lone_curve(lab, SPIKING, SPIKING.worker_tokens, lone_setting, MUON)
+    lone_overrides = lone_setting.to_overrides(SPIKING.load_preset().train)
+    for workers, target in LONG_ROUNDS_TARGETS.items():
+        default = SwarmRun(setup=LONG_ROUNDS, workers=workers)
+        for run in (default, replace(default, overrides=lone_overrides, label="lone_rate")):
+            report.begin(run.name)
+            result = lab.measure_swarm(run)
+            report.record(f"{run.name}.loss", result["loss"], BPB, note=f"at the rate {run.preset.train.learning_rate}")
+            over_adamw = compute_speedup(result, adamw)
+            over_muon = compute_speedup(result, muon)
+            note = f"over the better of the lone workers: {over_adamw:.2f} over AdamW, and {over_muon:.2f} over Muon"
+            report.at_least(f"{run.name}.speedup", min(over_adamw, over_muon), "times", target=target, note=note)
+            report_used(report, run.name, result)
+    report_curve(report, "muon", SPIKING, muon)
+
+
 def measure_late(setup: Setup, report: Report, lab: Lab) -> None:
     run = replace(get_largest_swarm(setup), fragments=1, delay=WHOLE_MODEL_DELAY, label="late")
     report_swarm(report, lab, run, make_adamw_curve(lab, setup))
@@ -220,6 +244,7 @@ PARTS: dict[str, Callable[[Report, Lab], None]] = {
     "spiking.crowd": measure_crowd,
     "spiking.peers": partial(measure_peers, SPIKING),
     "spiking.late": partial(measure_late, SPIKING),
+    "long_rounds": measure_long_rounds,
     "transformer": partial(measure_long, TRANSFORMER),
     "small_cards": partial(measure_small_cards, TRANSFORMER_FEW_ROUNDS),
     "processes": measure_processes,

@@ -19,6 +19,9 @@ SPIKING = Setup(
     rounds=240,
 )
 
+LONG_ROUNDS = replace(SPIKING, name="long_rounds", overrides=SPIKING.overrides | {"train.inner_steps": 64}, rounds=60)
+"""The model and the batches of `SPIKING`, whose lone worker thus applies. A GPU takes even more steps in a round."""
+
 TRANSFORMER = Setup(
     name="transformer",
     text="books",
