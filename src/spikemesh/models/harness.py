@@ -193,9 +193,10 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
         is_likeliest = []
         state = None
         with explain_out_of_memory("the model's activations"), self._model.evaluating() as forward:
-            parts = zip(tokens[:, :-1].split(part_tokens, 1), tokens[:, 1:].split(part_tokens, 1), strict=True)
-            for inputs, targets in parts:
-                logits, state, _ = forward(inputs, state)  # [B, L, V]
+            for start in range(0, tokens.shape[1] - 1, part_tokens):
+                part = tokens[:, start : start + part_tokens + 1]
+                targets = part[:, 1:]
+                logits, state, _ = forward(part[:, :-1], state)  # [B, L, V]
                 logits = logits.float()
                 log_probabilities.append(logits.gather(2, targets[:, :, None])[:, :, 0] - logits.logsumexp(2))
                 is_likeliest.append(logits.argmax(2) == targets)

@@ -35,7 +35,7 @@ def make_sparse_reader(tensor: Any) -> Reader:
     parts = [part.contiguous() for part in list_parts(tensor)]
     with warnings.catch_warnings(action="ignore"):  # The compressed layouts are "in beta state".
         if tensor.layout == torch.sparse_coo:
-            checked = torch.sparse_coo_tensor(parts[0], parts[1], tensor.shape, check_invariants=True)
+            checked: Any = torch.sparse_coo_tensor(parts[0], parts[1], tensor.shape, check_invariants=True)
         else:
             checked = torch.sparse_compressed_tensor(
                 parts[0], parts[1], parts[2], tensor.shape, layout=tensor.layout, check_invariants=True

@@ -79,7 +79,8 @@ def _load(path: Path, *, mmap: bool) -> Any:
 
     try:
         # `make_sparse_reader` checks sparse tensors once their sizes are known to be bounded. torch warns about them.
-        with torch.sparse.check_sparse_tensor_invariants(False), warnings.catch_warnings(action="ignore"):
+        unchecked = torch.sparse.check_sparse_tensor_invariants(False)  # type: ignore[no-untyped-call]
+        with unchecked, warnings.catch_warnings(action="ignore"):
             return torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
     except Exception as error:  # noqa: BLE001  A malicious file can make the unpickler raise any exception.
         reason = _summarize_error(error)
