@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from spikemesh.kernels import native
 from spikemesh.models.spiking.model import SpikingLM
@@ -65,9 +66,10 @@ def resolve_installed(requirements: Sequence[str]) -> dict[str, metadata.Distrib
     pending = [Requirement(line) for line in requirements]
     while pending:
         requirement = pending.pop()
-        if requirement.name not in found and (requirement.marker is None or requirement.marker.evaluate({"extra": ""})):
-            found[requirement.name] = metadata.distribution(requirement.name)
-            pending += map(Requirement, found[requirement.name].requires or ())
+        name = canonicalize_name(requirement.name)
+        if name not in found and (requirement.marker is None or requirement.marker.evaluate({"extra": ""})):
+            found[name] = metadata.distribution(name)
+            pending += map(Requirement, found[name].requires or ())
     return found
 
 
