@@ -30,6 +30,7 @@ PREINSTALLED = {
     "iroh": (None, None),
     "jinja2": ("3.1.6", "3.1.6"),  # The first is inferred from the date of that release.
     "lazy-loader": ("0.4", "0.6"),
+    "lm_eval": (None, None),
     "matplotlib": ("3.10.0", "3.10.0"),
     "msgspec": (None, None),
     "numpy": ("2.0.2", "2.1.3"),

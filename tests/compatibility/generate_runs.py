@@ -89,6 +89,7 @@ OPTIONS = {
     "keep-gb": 1.5,
     "restore-gb": 2.5,
     "dashboard": False,
+    "wandb": "project",
 }
 
 

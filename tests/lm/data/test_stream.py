@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from pathlib import Path
 
@@ -142,3 +143,31 @@ def test_open_pieces_bridge_an_outage(server: DatasetServer, tmp_path: Path) -> 
     assert 100 < num_spans < 300
     server.fail = lambda _: None
     assert len(read(stream, 100)) == 100
+
+
+@pytest.mark.usefixtures("small_pieces")
+def test_repeatable_stream_waits_for_a_slow_piece(data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another stream would go on with its open pieces, so the timing of the download would decide its order."""
+    cache = open_cache(data, tmp_path / "cache")
+    may_load = threading.Event()
+    load = cache.load
+    loaded = []
+
+    def load_slowly(index: int) -> object:
+        if loaded:
+            may_load.wait()
+        loaded.append(index)
+        return load(index)
+
+    monkeypatch.setattr("spikemesh.lm.data.stream.MIX_BYTES", 1)
+    monkeypatch.setattr(cache, "load", load_slowly)
+    stream = open_stream(cache)
+    try:
+        stream.read_span()
+        assert stream.wait_until_ready(0)
+        stream.is_repeatable = True
+        assert not stream.wait_until_ready(0)
+    finally:
+        may_load.set()
+    assert stream.wait_until_ready()
+    wait_for_prefetch(stream)

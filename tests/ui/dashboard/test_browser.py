@@ -22,6 +22,7 @@ import spikemesh
 from spikemesh.lm.registry import FAMILIES_VARIABLE
 from spikemesh.notices import Code, Notice
 from spikemesh.public.status import iter_aggregator_problems
+from spikemesh.run.monitor.curves.points import VALIDATION_LOSS, CurveFile, Point
 from spikemesh.run.monitor.event_log import log_event
 from spikemesh.run.monitor.public_statistics import AggregatorStatistics, GuestStatistics, TokenSum
 from spikemesh.run.monitor.statistics import SettingsChange, ValidationPoint, write_statistics
@@ -29,6 +30,7 @@ from spikemesh.ui.dashboard import serve_dashboard, write_report
 from spikemesh.ui.demo.processes import LocalSwarm
 from spikemesh.utils.files.lock import folder_lock
 from spikemesh.utils.units import quote_path
+from testbed.hang import HANG_S
 from testbed.network.lab import PUBLIC_PORT, Lab, both_ways
 from testbed.volunteers.processes import ControlledVolunteer, start_all, train_more_rounds, wait_until_equal
 from tests.diloco.attached.support import Loop
@@ -338,3 +340,18 @@ def test_page_follows_a_partition_a_kill_and_restarts(page: Page, lab: Lab, text
         assert page.evaluate("window.isFirstLoad") and min(count_points(page, "byTime")) > 1
         assert page.locator("img").count() == 0
         check_accessibility(page)
+
+
+def test_comparison_draws_the_curves_of_all_runs(page: Page, finished_run: Path, tmp_path: Path) -> None:
+    other = shutil.copytree(finished_run, tmp_path / "other")
+    curves = CurveFile(other)
+    curves.write([Point(10**6, {VALIDATION_LOSS: 1.234, HOSTILE_NAME: 1.0})])
+    with serve_dashboard([finished_run, other]) as url:
+        page.goto(url)
+        expect(page.locator("#runs tbody tr")).to_have_count(2)
+        legend = page.locator("#chart-0 .u-value")
+        final_loss = spikemesh.open(finished_run).validation_curve()[-1].bits_per_byte
+        expect(legend).to_have_text(["1M", f"{final_loss:.3f}", "1.234"])
+        expect(page.locator("#charts h2").last).to_contain_text("spike_rate/")
+        curves.write([Point(2 * 10**6, {VALIDATION_LOSS: 1.111})])
+        expect(legend.last).to_have_text("1.111", timeout=1000 * HANG_S)
