@@ -7,7 +7,6 @@ without others, and `spikemesh.public` has the only further one.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import math
 from collections.abc import Callable
 from functools import partial
@@ -216,12 +215,7 @@ class MemberRounds(RoundPolicy):
 
 
 class LoneRounds(MemberRounds):
-    """The rounds of a worker that is offline. Traffic costs it nothing, so each update has all its changes."""
+    """The rounds of a member that is offline."""
 
     # A seal looks like new weights, and a rebase would round the live ones at a step that depends on timing.
     expects_other_updates = False
-
-    def compute_update(
-        self, learner: Learner, snapshot: RoundSnapshot, records: RecordSet, save_state: SaveState
-    ) -> RoundResult:
-        return super().compute_update(learner, dataclasses.replace(snapshot, is_dense=True), records, save_state)

@@ -170,5 +170,5 @@ def build_trainer(
         scratch_folder=session.folder.path,
         sharing=SharingOptions(may_replan=not config.micro_batch, emit=events.emit),
         emit=events.emit,
-        is_alone=session.is_alone,
+        is_repeatable=session.is_alone,
     )

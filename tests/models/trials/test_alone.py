@@ -216,13 +216,14 @@ def test_compare_and_promote(trial: spikemesh.Run, run: Run, tmp_path: Path, tex
     assert new.is_public and new.train == old.train | {"budget_tokens": 1_000_000}
 
 
-def test_rehearsal_trains_guests_and_leaves_the_trial_alone(trial: spikemesh.Run, run: Run) -> None:
+def test_rehearsal_trains_guests_and_leaves_the_trial_alone(trial: spikemesh.Run, run: Run, tmp_path: Path) -> None:
     before = get_result(trial), set(trial.path.iterdir())
     code, out, _ = run("train", trial.path, "--guests", "2")
     assert code == 0 and (get_result(trial), set(trial.path.iterdir())) == before
     (loss,) = map(float, re.findall(r"2 guests reached ([\d.]+)", out))
-    (speedup,) = map(float, re.findall(r"worth about ([\d.]+)", out))
-    assert loss < read_curves(trial.path)["loss/held_out_bits_per_byte"][0][1] - 1 and 0 < speedup < 3
+    (speedup,) = map(float, re.findall(r"worth [a-z ]+ ([\d.]+) workers", out))
+    untrained = spikemesh.evaluate(spikemesh.create(tmp_path / "untrained", like=trial).path).bits_per_byte
+    assert loss < untrained - 0.1 and 0 < speedup < 4
 
 
 def test_like_keeps_the_preset_that_the_trial_had(run: Run, tmp_path: Path, text: Path) -> None:

@@ -146,13 +146,13 @@ class _RunTask:
         return self.initial_weights.copy()
 
     def make_guest_worker(self, index: int, num_guests: int) -> Trainer:
-        return self._make_worker(self.seed + 1 + index, is_alone=False)
+        return self._make_worker(self.seed + 1 + index)
 
     def make_lone_worker(self) -> Trainer:
-        return self._make_worker(self.seed, is_alone=True)
+        return self._make_worker(self.seed)
 
-    def _make_worker(self, seed: int, *, is_alone: bool) -> Trainer:
-        worker = _ReportingTrainer(*self.preset, self.theta0, self.pieces, seed=seed, plan=self.plan, is_alone=is_alone)
+    def _make_worker(self, seed: int) -> Trainer:
+        worker = _ReportingTrainer(*self.preset, self.theta0, self.pieces, seed=seed, plan=self.plan)
         worker.display = self.progress
         return worker
 
@@ -210,7 +210,7 @@ def rehearse(folder: RunFolder, num_guests: int, progress: Progress = SILENT) ->
 
         def measure_alone(num_tokens: int) -> float:
             progress.begin("training one worker for comparison", num_tokens, "tokens")
-            shorter = preset._replace(train=train.replace(budget_tokens=num_tokens))
+            shorter = preset._replace(train=train.replace(budget_tokens=num_tokens, swarm_beta1=0.0))
             return score(train_alone(replace(task, preset=shorter)), SILENT)
 
         step_tokens = train.batch_size * train.seq_len

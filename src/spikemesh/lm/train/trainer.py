@@ -102,8 +102,7 @@ class Trainer(LocalModel):
         in_background: Whether the outer optimizer works on a copy of the weights in main memory, instead of on the
             model itself. By default it does if the device has memory of its own, and the plan allows it.
         sharing: What the trainer leaves of its device to other programs.
-        is_alone: Whether no other worker can join. On a CPU, the seed then decides every step, even if that means
-            waiting for a download.
+        is_repeatable: Whether the seed decides every step on a CPU, even if that means waiting for a download.
 
     Attributes:
         step: Takes the training steps.
@@ -136,13 +135,13 @@ class Trainer(LocalModel):
         scratch_folder: Path | None = None,
         in_background: bool | None = None,
         sharing: SharingOptions | None = None,
-        is_alone: bool = False,
+        is_repeatable: bool = False,
     ) -> None:
         tune_allocator(family.num_parameters)
         plan = plan or DevicePlan(micro_batch=train_config.batch_size)
         self.train_config = train_config
         self._seed = seed
-        self._is_repeatable = is_alone and plan.device == "cpu"
+        self._is_repeatable = is_repeatable and plan.device == "cpu"
         # This starts a download, which then overlaps with building the model.
         self.batches = stream_batches(
             text, family.tokenizer, train_config, seed=seed, position=position, is_repeatable=self._is_repeatable
@@ -159,7 +158,7 @@ class Trainer(LocalModel):
         self._round_lr = 0.0  # The sum of the learning rates of this round's steps.
         # The optimizer can use another beta1 when other workers train too (`in_swarm`), which matters most in the first
         # round. We learn only after that round whether other workers exist, so assume that they do.
-        self.step.optimizer.in_swarm = not is_alone
+        self.step.optimizer.in_swarm = True
 
         if in_background is None:
             in_background = plan.device not in FOREGROUND_DEVICES and plan.allows_mirror

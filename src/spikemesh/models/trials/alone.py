@@ -1,7 +1,7 @@
 """Train a run to its end on this machine alone, for `spikemesh train` and `spikemesh.train`.
 
 This starts an ordinary node with the ordinary trainer, so the folder works with every other command. The node has no
-network, publishes all its changes in each round (`LoneRounds`), and takes the same steps for the same seed.
+network. It trains as a lone member does, and takes the same steps for the same seed.
 """
 
 from __future__ import annotations
