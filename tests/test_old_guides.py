@@ -78,7 +78,7 @@ def test_commands_are_accepted() -> None:
     assert problems == []
 
 
-@pytest.mark.parametrize("command", ["init run --preset 1b", "status one two", "init run --rounds=3"])
+@pytest.mark.parametrize("command", ["init run --preset 1b", "pause one two", "init run --rounds=3"])
 def test_outdated_command_is_found(command: str) -> None:
     assert next(find_command_problems(command.split()))
 

@@ -163,7 +163,7 @@ def test_invalid_options_are_rejected_before_writing(options: str, reason: str, 
         (b"d_model = 3", "'d_model'; did you mean model.d_model?"),
         (b"[model]\nd_model = '3k'", "mine.toml: d_model = '3k': expected a number"),
         (b"[model\n", "is not valid TOML"),
-        (b"\xff\x00\x1b", "is not valid TOML"),
+        (b"\xff\x00\x1b", "line 1 is not UTF-8"),
         (b"a = " + b"[" * 100_000, "is not valid TOML"),
     ],
 )

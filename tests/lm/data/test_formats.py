@@ -117,7 +117,7 @@ def test_only_parquet_and_arrow_need_an_extra(tmp_path: Path, monkeypatch: pytes
     parquet.write_table(pa.Table.from_pylist(ROWS), tmp_path / "c.parquet")
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     assert read(tmp_path / "a.txt") + read(tmp_path / "b.jsonl.gz") == ["plain", "row"]
-    with pytest.raises(DataError, match=r"\[text\]"):
+    with pytest.raises(DataError, match='install "pyarrow'):
         read(tmp_path / "c.parquet")
 
 
@@ -209,5 +209,5 @@ def test_hub_name_needs_its_prefix_and_the_library(monkeypatch: pytest.MonkeyPat
     monkeypatch.setitem(sys.modules, "huggingface_hub", None)
     with pytest.raises(DataError, match="use hf:owner/name"):
         Corpus.load("owner/name")
-    with pytest.raises(MissingPackage, match=r"\[text\]"):
+    with pytest.raises(MissingPackage, match='install .*"huggingface_hub'):
         Corpus.load("hf:owner/name")

@@ -177,5 +177,5 @@ def test_files_must_fit_into_the_genesis(tmp_path: Path) -> None:
 
 def test_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None if name == "transformers" else name)
-    with pytest.raises(MissingPackage, match=r"needs transformers.*\[hf\]"):
+    with pytest.raises(MissingPackage, match=r"needs transformers.* install .transformers"):
         choose_model("hf:owner/name", None, {})

@@ -9,6 +9,7 @@ import asyncio
 import random
 import socket
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 from unittest import mock
@@ -70,8 +71,8 @@ def page(founder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> Iterator[Page]:
     peer = to_peer_info(get_address(Identity.load_or_create(founder.path)))
     page = Page(replace(decode_ticket(get_public_ticket(founder)), peers=(peer,), relays=RELAY))
     page.post()
-    monkeypatch.setattr("spikemesh.run.target._ClosingHandler", mock.Mock)  # It would load the system's certificates.
-    monkeypatch.setattr("spikemesh.run.target._download", lambda _, __, future: future.set_result(page.text.encode()))
+    response = mock.Mock(read=lambda max_bytes: page.text.encode()[:max_bytes])
+    monkeypatch.setattr("spikemesh.run.target._PageClient.get", lambda *_: nullcontext(response))
     monkeypatch.setattr("spikemesh.run.session.STATUS_PERIOD_S", 60.0)
     with mock.patch("spikemesh.run.startup.open_bucket", side_effect=AssertionError("a bucket was opened")):
         yield page

@@ -151,7 +151,7 @@ def test_mistyped_ticket_gives_clear_error() -> None:
             mistyped = ticket[:position] + letter + ticket[position + 1 :]
             if mistyped == ticket:
                 continue
-            with pytest.raises(TicketError, match=r"ticket .*(Copy the whole ticket again|Get one with)"):
+            with pytest.raises(TicketError, match=r"ticket .*(Copy the whole ticket again|Get that of a running node)"):
                 decode_ticket(mistyped)
     for position in range(len(ticket) - 1):
         swapped = ticket[:position] + ticket[position + 1] + ticket[position] + ticket[position + 2 :]

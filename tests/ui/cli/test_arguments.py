@@ -46,7 +46,7 @@ def new_run(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
     ("arguments", "message"),
     [
         (("generate", "RUN", "--prompt", "\udcff"), "expected UTF-8 text"),
-        (("generate", "RUN", "--temperature", "nan"), "expected a finite number"),
+        (("generate", "RUN", "--temperature", "nan"), "expected a number such as"),
         (("join", "RUN", "--threads", "-3"), "got -3"),
         (("join", "RUN", "--threads", "100000"), "got 100000"),
         (("join", "RUN", "--set", "threads=100000"), "got 100000"),
