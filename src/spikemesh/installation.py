@@ -7,9 +7,7 @@ the wheel, folder or git URL that it came from.
 from __future__ import annotations
 
 import json
-import os
 import re
-import shlex
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -121,6 +119,7 @@ def _read_record(name: str) -> str:
 
 
 def _quote(word: str) -> str:
-    if os.sep == "/":
-        return shlex.quote(word)
-    return f'"{word}"' if " " in word else word
+    """Quote a path in a way that suits sh, cmd and PowerShell. Only cmd lacks single quotes, and expands no `$`."""
+    if re.fullmatch(r"[\w.:/\\~+-]+", word):
+        return word
+    return f"'{word}'" if re.search('[$`!"]', word) else f'"{word}"'

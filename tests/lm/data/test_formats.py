@@ -209,5 +209,5 @@ def test_hub_name_needs_its_prefix_and_the_library(monkeypatch: pytest.MonkeyPat
     monkeypatch.setitem(sys.modules, "huggingface_hub", None)
     with pytest.raises(DataError, match="use hf:owner/name"):
         Corpus.load("owner/name")
-    with pytest.raises(MissingPackage, match='install .*"huggingface_hub'):
+    with pytest.raises(MissingPackage, match=r'install .*"huggingface_hub'):
         Corpus.load("hf:owner/name")

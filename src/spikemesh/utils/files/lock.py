@@ -19,7 +19,17 @@ from pathlib import Path
 
 from spikemesh.errors import StoreBusy, StoreError
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.system.files import NO_WAIT, TEMP_SUFFIX, find_mount, open_file, remove_file, try_lock, unlock
+from spikemesh.utils.system.files import (
+    NO_WAIT,
+    TEMP_SUFFIX,
+    find_mount,
+    open_file,
+    remove_file,
+    set_size,
+    sync_file,
+    try_lock,
+    unlock,
+)
 
 LOCKING_UNSUPPORTED = frozenset((errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP))
 
@@ -98,12 +108,12 @@ def _claim_for_host(fd: int, path: Path) -> Iterator[None]:
             )
         if not holder:
             os.write(fd, host)
-            os.fsync(fd)
+            sync_file(fd)
     try:
         yield
     finally:
         with contextlib.suppress(OSError):
-            os.ftruncate(fd, 0)
+            set_size(fd, 0)
 
 
 def _lock_despite_probes(fd: int) -> bool:
