@@ -39,8 +39,11 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory: pytest.TempPathFactory, text: Path) -> Path:
+    """A node with one unsealed update. A validation point would seal it, which also writes a restore point."""
     path = tmp_path_factory.mktemp("runs") / "trained"
-    return train(create_tiny_run(path, text, rounds=1, name="original")).path
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("spikemesh.swarm.roles.scorer.Scorer._is_due", lambda _: False)
+        return train(create_tiny_run(path, text, rounds=1, name="original")).path
 
 
 @pytest.fixture

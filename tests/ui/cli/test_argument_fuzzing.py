@@ -259,6 +259,7 @@ def stub_networking_and_training(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("spikemesh.ui.cli.commands.join.run_node", nothing)
     patch.setattr("spikemesh.models.trials.alone.train_alone", lambda *_, **__: None)
     patch.setattr("spikemesh.lm.emulation.rehearsal.rehearse", refuse)
+    patch.setattr("spikemesh.models.tasks.select_card", refuse)  # lm-eval would next index thousands of tasks.
     patch.setattr("spikemesh.ui.cli.commands.doctor.network.check_network", nothing)
     patch.setattr("spikemesh.ui.cli.commands.dashboard._wait_for_stop_signal", lambda: None)
     patch.setattr("spikemesh.ui.dashboard.serve_dashboard", lambda *_: contextlib.nullcontext("http://127.0.0.1/"))

@@ -72,4 +72,4 @@ def test_every_subcommand_works(run: Run, text: Path, tmp_path: Path, overrides:
     run_ok("eval", merged, "--data", text / "csv.py")
     assert run_ok("generate", merged, "--prompt", "Zoë", "--length", "1").startswith("Zoë")
     run_ok("generate", merged, "--watch", "--length", "1", "-o", root / "spikes.png")
-    assert unused == {"demo", "recover"}  # See tests/ui/demo and tests/run/recover.
+    assert unused == {"demo", "recover", "train"}  # See tests/ui/demo, tests/run/recover and tests/models/trials.
