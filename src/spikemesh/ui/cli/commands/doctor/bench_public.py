@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from spikemesh.errors import SpikemeshError
@@ -16,7 +16,7 @@ from spikemesh.notices import Code
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.monitor.event_log import read_events
-from spikemesh.run.monitor.statistics import NodeStatistics
+from spikemesh.run.monitor.statistics import NodeStatistics, ValidationPoint
 from spikemesh.run.pause import Pause
 from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options
 from spikemesh.ui.cli.commands.doctor.bench_report import Row
@@ -28,6 +28,7 @@ BUDGET_TOKENS = 100_000_000
 """The run is stopped long before that."""
 NUM_ROUNDS = 3
 """The guest gets credit for this many rounds, both before and after its pause."""
+MAX_ROUNDS = 18
 TIMEOUT_S = 600.0
 MAX_LOSS_RATIO = 1.1
 """The validation curve begins after the first rounds, and so short a run need not improve on those."""
@@ -69,16 +70,15 @@ def report_public_run(
     start_s = time.monotonic()
     try:
         with LocalSwarm([guest, aggregator]) as swarm:
-            _train(swarm, run, options.device, channel)
+            curve = _train(swarm, run, options.device, channel)
     finally:
         for node in (aggregator, guest):
             for event in read_events(node.folder.path):
                 if event.code in DEVICE_CODES:
                     channel.send(Row(f"its {node.name}", event.text, kind="detail"))
 
-    curve = run.validation_curve()
     losses = f"{curve[0].bits_per_byte:.3f} -> {curve[-1].bits_per_byte:.3f} bits per byte"
-    if not curve[-1].bits_per_byte < MAX_LOSS_RATIO * curve[0].bits_per_byte:
+    if _is_harmed(curve):
         raise SpikemeshError(f"the guest's work has harmed the model ({losses}).")
     duration = format_duration(time.monotonic() - start_s)
     channel.send(Row("public run", f"both nodes have the same weights after {duration}; validation loss {losses}"))
@@ -102,10 +102,11 @@ def _make_request(model: str | None, preset: str | None, overrides: Mapping[str,
     )
 
 
-def _train(swarm: LocalSwarm, run: Run, device: str, channel: Channel) -> None:
+def _train(swarm: LocalSwarm, run: Run, device: str, channel: Channel) -> Sequence[ValidationPoint]:
+    """Return the validation curve from before the run's end, which comes without any decay of the learning rate."""
     guest, aggregator = swarm
 
-    def wait_until(goal: str, condition: Callable[[NodeStatistics, NodeStatistics], bool]) -> None:
+    def wait_until(goal: str, condition: Callable[[NodeStatistics, NodeStatistics], bool]) -> NodeStatistics:
         channel.begin(f"waiting until {goal}", 0)
         end_s = time.monotonic() + TIMEOUT_S
         last_cause = ""
@@ -115,7 +116,7 @@ def _train(swarm: LocalSwarm, run: Run, device: str, channel: Channel) -> None:
             of_guest = guest.statistics()
             of_aggregator = aggregator.statistics()
             if of_guest is not None and of_aggregator is not None and condition(of_guest, of_aggregator):
-                return
+                return of_aggregator
             cause = _explain_wait(of_guest)
             if cause != last_cause:
                 channel.begin(f"waiting until {goal}{cause}", 0)
@@ -142,8 +143,20 @@ def _train(swarm: LocalSwarm, run: Run, device: str, channel: Channel) -> None:
 
     guest.folder.write_pause(None)
     wait_until("it has more credit", lambda stats, _: stats.num_own_updates >= 2 * NUM_ROUNDS)
+    curve = wait_until("the model is scored", _has_verdict).validation_curve
     run.steer(tokens=run.settings().num_tokens)
     wait_until("the run has finished", _has_finished)
+    return curve
+
+
+def _is_harmed(curve: Sequence[ValidationPoint]) -> bool:
+    return not curve[-1].bits_per_byte < MAX_LOSS_RATIO * curve[0].bits_per_byte
+
+
+def _has_verdict(guest: NodeStatistics, aggregator: NodeStatistics) -> bool:
+    """Return whether the model is fine, or whether the aggregator has had enough rounds to brake after a spike."""
+    curve = aggregator.validation_curve
+    return len(curve) > 1 and (not _is_harmed(curve) or guest.num_own_updates >= MAX_ROUNDS)
 
 
 def _explain_wait(guest: NodeStatistics | None) -> str:
