@@ -216,12 +216,25 @@ def check_training() -> None:
     assert run_command("generate", folder.path, "--prompt", "The ").startswith("The ")
 
 
+def check_trial() -> None:
+    output = run_command("train", "trial", "--preset", "tiny", "--tokens", "1536", "--data", TEXT)
+    assert "final validation loss" in output, output
+
+
+def check_demo() -> None:
+    subprocess.run([SPIKEMESH, "demo"], stdin=subprocess.DEVNULL, check=True, timeout=4 * HANG_S)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--train", action="store_true", help="also train a model, which needs torch")
+    parser.add_argument("--demo", action="store_true", help="with --train, also run the demo, which takes minutes")
     checks = [check_contents, check_shipped_model, check_merge, check_two_nodes]
-    if parser.parse_args().train:
-        checks.append(check_training)
+    arguments = parser.parse_args()
+    if arguments.demo:
+        checks.append(check_demo)
+    if arguments.train:
+        checks += [check_training, check_trial]
     else:
         assert find_spec("torch") is None, "pass --train, or use an environment without torch"
         assert find_spec("tokenizers") is None, "only the extra `train` should install tokenizers"

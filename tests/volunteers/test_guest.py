@@ -208,9 +208,9 @@ def test_first_start_in_a_terminal_asks_for_a_name(ticket: str, nodes: Path) -> 
 
         node = start()
         node.expect(prompt)
-        node.sendline("Ada L.")
+        node.sendline("Ada Lovelace")
         node.expect("does not train")
-        assert RunFolder(find_default_folder()).read_config().name == "Ada L."
+        assert RunFolder(find_default_folder()).read_config().name == "Ada Lovelace"
         stop.stop_node(find_default_folder())
 
         for options in ((), ("--json-lines", "--folder", str(nodes / "a")), ("--name=", "--folder", str(nodes / "b"))):
