@@ -463,3 +463,12 @@ def test_init_repeats_the_warning_of_too_few_rounds(
 
     assert code == 0 and len(planned) == is_warned
     assert re.findall("Warning: the budget lasts only.*", output) == planned
+
+
+@pytest.mark.parametrize(("num_steps", "extrapolates"), [(8, False), (500, True)])
+def test_plan_says_if_its_rounds_are_longer_than_the_measured_ones(
+    run: Run, num_steps: int, extrapolates: bool
+) -> None:
+    output = run("plan", "--preset", "nano", "--set", f"train.inner_steps={num_steps}")[1]
+
+    assert (f"extrapolates: a round has {num_steps} steps" in " ".join(output.split())) == extrapolates

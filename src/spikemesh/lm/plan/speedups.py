@@ -19,6 +19,8 @@ MIN_ROUNDS_PER_WORKER = 3
 """A rule of thumb from the table below. Workers build on each other's progress only from one round to the next."""
 
 MEASURED_MODELS = "small models of about 0.2 to 0.4 M parameters"
+MAX_MEASURED_STEPS = 11
+"""The most steps in a round of the measured swarms."""
 
 
 class Speedup(msgspec.Struct, frozen=True):

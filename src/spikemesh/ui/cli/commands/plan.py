@@ -224,7 +224,7 @@ def plan(
         "Each node": _iter_node_rows(result),
         **public_sections,
         "The run": _iter_run_rows(result),
-        "Measured speedups": iter_speedup_rows(result),
+        "Measured speedups": iter_speedup_rows(result, configs.train.batch_size * configs.train.seq_len),
         "Inputs": _iter_input_rows(result),
     }
     for title, rows in sections.items():

@@ -6,7 +6,14 @@ from collections.abc import Iterator
 from itertools import groupby
 
 from spikemesh.lm.plan.planner import RunPlan
-from spikemesh.lm.plan.speedups import LATE_DELAY, LATE_SPEEDUPS, MEASURED_DELAY, MEASURED_MODELS, MEASURED_SPEEDUPS
+from spikemesh.lm.plan.speedups import (
+    LATE_DELAY,
+    LATE_SPEEDUPS,
+    MAX_MEASURED_STEPS,
+    MEASURED_DELAY,
+    MEASURED_MODELS,
+    MEASURED_SPEEDUPS,
+)
 from spikemesh.utils.units import format_count, format_tokens
 
 
@@ -24,7 +31,7 @@ def describe_waste(plan: RunPlan) -> str:
     )
 
 
-def iter_speedup_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
+def iter_speedup_rows(plan: RunPlan, step_tokens: int) -> Iterator[tuple[str, str]]:
     yield "speedup", "the time that one tuned worker needs for a swarm's loss, over the swarm's time"
     for swarm, results in groupby(
         MEASURED_SPEEDUPS, lambda result: (result.num_workers, result.worker, result.num_rounds)
@@ -39,6 +46,9 @@ def iter_speedup_rows(plan: RunPlan) -> Iterator[tuple[str, str]]:
     if plan.speedup is not None:
         yield "these guests", f"about {plan.speedup:.1f} with such a model, at their delay and number of rounds"
     yield "source", f"{MEASURED_MODELS}. A larger one may differ"
+    if (num_steps := plan.round_tokens // step_tokens) > 2 * MAX_MEASURED_STEPS:
+        measured = f"the measured ones had at most {MAX_MEASURED_STEPS}"
+        yield "", f"This extrapolates: a round has {num_steps:,} steps, and {measured}. Expect less."
     most_workers = max(result.num_workers for result in MEASURED_SPEEDUPS)
     if plan.scenario.num_workers > most_workers:
         yield "", f"Nobody has measured whether more than {most_workers} workers learn any faster."
