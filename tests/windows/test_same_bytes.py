@@ -36,7 +36,7 @@ import sys
 from spikemesh.lm.data.corpus import Corpus
 corpus = Corpus.load(sys.argv[1])
 names = [file.name for file in corpus.listing.train]
-held_out = [document.key for document in corpus.held_out]
+held_out = [document.held_out for document in corpus.held_out]
 sys.stdout.buffer.write(repr((names, corpus.skipped, held_out)).encode() + bytes(corpus.train_text))
 """
 
@@ -85,7 +85,7 @@ def systems(tmp_path: Path) -> Systems:
     (folder / "models").mkdir(parents=True)
     for seed, name in enumerate((OURS, THEIRS)):
         model = write_shards(folder / "models" / name, make_tensors(seed))
-        config = json.dumps({"name": name, "torch_dtype": "float32"}, indent=2, ensure_ascii=False)
+        config = json.dumps({"_name_or_path": name, "torch_dtype": "float32"}, indent=2, ensure_ascii=False)
         write_texts(model, {"config.json": config, "Z.txt": "a\r\nb\n\x1a", "1_Pooling/sub ü/config.json": name})
     write_safetensors(folder / "base ß.safetensors", make_tensors(2))
     return Systems(folder, shutil.copytree(folder, tmp_path / "Windows 文件"))
