@@ -87,7 +87,7 @@ def make_run_dataset(corpus: Corpus, *, num_parameters: int = 1, is_standard_lib
 def keep_restricted_text_private(dataset: NewDataset, config: NodeConfig) -> NewDataset:
     """Move the validation text from the genesis to the founder's folder, unless anybody can read the dataset.
 
-    Whoever has a ticket gets the genesis, also without a login to the Hub or access to the founder's network.
+    Any ticket holder can read the genesis, even without a Hub login or access to the founder's network.
 
     Args:
         config: The options of the founder's node.

@@ -263,7 +263,7 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
         policy = make_policy(session.node)
 
     has_similar_data = not config.data or session.node.admin is not None
-    # A trial has no admin to wait for, and its loss may still recover. It goes on to its end, and reports that loss.
+    # A trial has no admin to wait for, and its loss may still recover. It finishes, and reports its final loss.
     may_pause = config.pause_on_harm and not session.is_alone
     harm = HarmCheck(session.node.ledger, has_similar_data=has_similar_data) if may_pause else None
 

@@ -147,7 +147,7 @@ def test_open_pieces_bridge_an_outage(server: DatasetServer, tmp_path: Path) -> 
 
 @pytest.mark.usefixtures("small_pieces")
 def test_repeatable_stream_waits_for_a_slow_piece(data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another stream would go on with its open pieces, so the timing of the download would decide its order."""
+    """Other streams keep reading their open pieces, which makes their order depend on download timing."""
     cache = open_cache(data, tmp_path / "cache")
     may_load = threading.Event()
     load = cache.load

@@ -1,7 +1,7 @@
 """Shorten the outer steps while the validation loss is above its best.
 
 The loss test sees one aggregate on a small sample, so it lets small rises pass, and those can add up. The brake follows
-from the validation curve alone. All aggregators thus agree on it, a restart keeps it, and a rollback takes it back.
+from the validation curve alone. It is thus the same on all aggregators, survives restarts, and follows rollbacks.
 """
 
 from __future__ import annotations

@@ -110,7 +110,7 @@ class Costs(NamedTuple):
 
     @property
     def monthly_limit_bytes(self) -> int:
-        """Where a volunteer's node stops, in whole GB. It has room for the admin's changes and for the model."""
+        """A volunteer's default traffic limit in whole GB, with a margin for new settings and one model download."""
         num_bytes = CONSENT_RATIO * (self.monthly_bytes + self.monthly_data_bytes) + self.model_bytes
         return GB * math.ceil(num_bytes / GB)
 
