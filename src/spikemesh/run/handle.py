@@ -7,16 +7,17 @@ networking packages (the `node` extra).
 
 from __future__ import annotations
 
+import functools
 import logging
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
 from spikemesh.errors import ModelMismatch, ModerationError, StoreBusy, check_is_list, require_extras
-from spikemesh.notices import Notice
+from spikemesh.notices import Notice, name_folder_in_errors
 from spikemesh.run.admin.applicants import Applications, review_codes, review_waiting
 from spikemesh.run.admin.guests import GuestFilter, select_guests
 from spikemesh.run.admin.history import (
@@ -56,6 +57,22 @@ from spikemesh.swarm.crdt.moderation import (
 )
 from spikemesh.utils.titles import AGGREGATOR, SEALER, SealerTitle
 from spikemesh.utils.units import quote_path
+
+Arguments = ParamSpec("Arguments")
+Result = TypeVar("Result")
+
+
+def _naming_folder(
+    method: Callable[Concatenate[Run, Arguments], Result],
+) -> Callable[Concatenate[Run, Arguments], Result]:
+    """Make the commands in the hints of a method's errors name the run's folder."""
+
+    @functools.wraps(method)
+    def call(run: Run, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+        with name_folder_in_errors(run.path):
+            return method(run, *args, **kwargs)
+
+    return call
 
 
 def _log_risks(preview: Outcome) -> bool:
@@ -159,6 +176,7 @@ class Run:
         """
         return release_pins(self.path)
 
+    @_naming_folder
     def load_model(self) -> Any:
         """Return the run's current merged model in evaluation mode. This also works while a node is training.
 
@@ -170,6 +188,7 @@ class Run:
             raise ModelMismatch("only your own code can build this run's model.", hint=hint)
         return self._model.load(self.path)
 
+    @_naming_folder
     def wait(self, timeout_s: float | None = None, *, on_progress: Callable[[str], None] | None = None) -> None:
         """Block until the run's budget is spent, and this node has stopped training.
 
@@ -207,6 +226,7 @@ class Run:
         """Resume training after `pause()`."""
         self._folder.write_pause(None)
 
+    @_naming_folder
     def leave(self) -> None:
         """Shut the node down cleanly and wait until it has stopped.
 
@@ -232,6 +252,7 @@ class Run:
 
         return get_admin_key_path(self._folder.read_genesis().admin)
 
+    @_naming_folder
     def get_ticket(self, invite: str | bool = True) -> str:
         """Return a ticket with this node's current address.
 
@@ -246,10 +267,12 @@ class Run:
 
         return get_current_ticket(self._folder, invite)
 
+    @_naming_folder
     def members(self) -> Members:
         """Return who contributes what, and the names of the run's invites."""
         return read_members(self._folder)
 
+    @_naming_folder
     def log(self, limit: int | None = None, *, measure: bool = False) -> list[LogEntry]:
         """Return the run's updates, oldest first, including those that were retracted or rolled back.
 
@@ -269,6 +292,7 @@ class Run:
         """Return the run's current settings, and how many tokens of its budget the workers have trained."""
         return read_settings(self._folder)
 
+    @_naming_folder
     def steer(
         self,
         *,
@@ -331,6 +355,7 @@ class Run:
             raise ValueError("expected at least one setting to change")
         return self._moderate(lambda _: Steer(changes), dataset_notices=tuple(notices), dry_run=dry_run)
 
+    @_naming_folder
     def invite(self, name: str) -> str:
         """Create an invite and return its ticket, which makes whoever has it a member until the invite is banned.
 
@@ -348,6 +373,7 @@ class Run:
 
         return commands.invite(self._folder, self._model, name).ticket or ""
 
+    @_naming_folder
     def applications(self, text: str | None = None) -> Applications:
         """Preview whom you could approve in a public run, with any signs that one person has made many keys.
 
@@ -397,6 +423,7 @@ class Run:
 
         return self._moderate(make_action, dry_run=dry_run)
 
+    @_naming_folder
     def create_link(self, name: str, *, pcs: int = 1, page: str | None = None) -> str:
         """Return a personal link to a public run, with which some PCs join without waiting for approval.
 
@@ -412,6 +439,7 @@ class Run:
 
         return commands.create_link(self._folder, self._model, name, pcs, page).ticket or ""
 
+    @_naming_folder
     def set_closed(
         self, is_closed: bool, *, duration: str | None = None, guests: int | None = None, dry_run: bool = False
     ) -> Outcome:
@@ -625,6 +653,7 @@ class Run:
 
         return self._moderate(make_action, force=force, dry_run=dry_run)
 
+    @_naming_folder
     def rollback(
         self,
         update: str | Path | None = None,
@@ -655,12 +684,14 @@ class Run:
         check_update_prefix(update)
         return self._moderate(lambda records: Rollback(find_update(records, update)), force=force, dry_run=dry_run)
 
+    @_naming_folder
     def sync(self) -> Outcome:
         """Exchange updates with the peers and buckets once. On an aggregator or a sealer, also seal."""
         from spikemesh.run.admin import commands
 
         return commands.sync(self._folder, self._model)
 
+    @_naming_folder
     def _moderate(
         self,
         make_action: Callable[[RecordSet], Action | None],

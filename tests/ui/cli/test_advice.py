@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import re
 import time
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
+import spikemesh
+from spikemesh.errors import SpikemeshError
 from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.monitor.event_log import log_event, read_events
@@ -94,6 +97,22 @@ def test_command_in_an_errors_hint_runs(run: Run, node: RunFolder, mistake: str)
     code, _, err = run("admin", name, "runs/ada", *arguments, "--yes")
     command = re.search("`spikemesh ([^`]*)`", err)[1]
     assert code != 0 and run(*command.replace("'", "").split())[0] == 0
+
+
+MISTAKES: dict[str, Callable[[spikemesh.Run], object]] = {
+    "retract": lambda handle: handle.retract(["abcdef12"]),
+    "ban": lambda handle: handle.ban("abcdef12"),
+    "ban invite": lambda handle: handle.ban(invite="nobody"),
+    "rollback": lambda handle: handle.rollback("abcdef12"),
+    "ticket": lambda handle: handle.get_ticket("nobody"),
+}
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_error_in_python_names_the_folder(node: RunFolder, mistake: str) -> None:
+    with pytest.raises(SpikemeshError) as caught:
+        MISTAKES[mistake](spikemesh.open(node.path))
+    assert quote_path(node.path) in caught.value.hint and " FOLDER" not in str(caught.value)
 
 
 def test_rollback_warns_of_lost_training_only_if_the_run_has_other_members(node: RunFolder) -> None:
