@@ -194,7 +194,8 @@ def load_own_dataset(
         legacy: `RunDataset.is_legacy`, for a folder that does not have its run yet.
 
     Raises:
-        DataError: If the dataset is unusable or too small, or is a different one than before.
+        DataError: If the dataset is unusable or too small, or is a different one than before. A dataset
+            that the user has just passed must also be all UTF-8, unless the options accept it.
     """
     location = decode_dataset(config.data)
     saved = None if is_explicit else _read_saved_dataset(folder)
@@ -214,6 +215,11 @@ def load_own_dataset(
             raise
         problem = join_sentences(error.problem, KEEPS_DATASET)
         raise DataError(problem, hint=join_sentences(error.hint, DATASET_HINT)) from error
+    if corpus.misencoded and is_explicit and not config.accept_data:
+        raise DataError(
+            f"some text would be skipped, such as in {corpus.misencoded}.",
+            hint="To train only on the rest, accept that (--set accept-data=true).",
+        )
     check_enough_text(corpus)
     listing = corpus.listing
     num_bytes = corpus.num_dataset_bytes
@@ -387,7 +393,13 @@ class OpenDataset:
         if skipped.example is None:
             return
         name, error = skipped.example
+        example = f"{sanitize_name(name)}: {error.problem}"
+        make_notice = Notice.info
+        # The sample at the start can miss such text. Only its owner can convert it.
+        if skipped.misencoded and self.dataset.saved is not None:
+            example = sanitize_name(skipped.misencoded)
+            make_notice = Notice.warning
         num_files = len(skipped.files)
         counts = f"{format_count(skipped.num_rows, 'row')} and {format_count(num_files, 'file')}"
-        text = f"skipped {counts} of the dataset, such as in {sanitize_name(name)}: {error.problem}"
-        yield Notice.info(Code.DATA_SKIPPED, text, num_rows=skipped.num_rows, num_files=num_files)
+        text = f"skipped {counts} of the dataset, such as in {example}"
+        yield make_notice(Code.DATA_SKIPPED, text, num_rows=skipped.num_rows, num_files=num_files)

@@ -69,6 +69,7 @@ def evaluate(
     data: str | Path | None = None,
     *,
     column: str = "text",
+    accept_data: bool = False,
     quantize: Literal["int8", "int4"] | None = None,
     device: str = "auto",
     progress: Progress = SILENT,
@@ -90,13 +91,14 @@ def evaluate(
         data: Any dataset that `join` can train on. If it has splits, only the test split is scored, or else the
             validation split. None scores the validation set of the run `source`, exactly as its sealers do.
         column: The column of a table that holds the text or the chat turns.
+        accept_data: Whether to skip the text in `data` that is not UTF-8, instead of refusing it.
         quantize: `"int8"` or `"int4"` to round a spiking model's weights to 8 or 4 bits. None does not round them.
         device: `"cpu"`, `"cuda"`, `"cuda:N"`, `"xpu"` or `"mps"`. `"auto"` takes a graphics card if there is enough
             work for it, and the CPU if that card is full or fails. A quantized model runs only on the CPU.
         progress: Receives progress updates.
 
     Raises:
-        DataError: If `data` contains no usable text, or if it is None and `source` has no validation set.
+        DataError: If `data` is unusable or misencoded, or if it is None and `source` has no validation set.
         TicketError: If `source` is neither a file nor a run's folder.
         ModelMismatch: If this machine has no code for the run's model, or if that model cannot be quantized.
         InvalidData: If the file does not contain a spikemesh model.
@@ -118,7 +120,8 @@ def evaluate(
     check_dataset_exists(data)
     path = Path(source) if isinstance(source, str | Path) else source.path
     progress.begin(f"reading {path.name}", 0)
-    return evaluate_model(SavedModel(path), data, column, quantize or "float", progress, device)
+    weight_format = quantize or "float"
+    return evaluate_model(SavedModel(path), data, column, weight_format, progress, device, accept_data=accept_data)
 
 
 def check_device(name: str) -> None:
@@ -136,10 +139,12 @@ def evaluate_model(
     weight_format: WeightFormat,
     progress: Progress,
     device: str = "auto",
+    *,
+    accept_data: bool = False,
 ) -> Evaluation:
     """Measure the loss of a model that is already open. See `evaluate`."""
     if data is not None:
-        stream = DocumentStream(data, column, progress, model.family.chat_template)
+        stream = DocumentStream(data, column, progress, model.family.chat_template, refuse_misencoded=not accept_data)
         evaluation = _evaluate_documents(model, stream, stream.num_bytes, weight_format, progress, device)
         return msgspec.structs.replace(evaluation, skipped=stream.skipped)
     if model.folder is None or model.genesis is None:

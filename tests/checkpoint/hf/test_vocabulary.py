@@ -144,7 +144,7 @@ def test_equal_vocabularies_in_other_formats_are_accepted(folder: Path, files: d
 
 @pytest.mark.parametrize(
     "data",
-    [b"", b"{", b"[]", b"\xff", b'{"model": 1}', b'{"model": {"vocab": [[]]}}', b'{"x":' + b"[" * 5000],
+    [b"", b"{", b"[]", b'{"model": 1}', b'{"model": {"vocab": [[]]}}', b'{"x":' + b"[" * 5000],
     ids=lambda data: repr(data[:30]),
 )
 def test_unreadable_tokenizer_is_skipped_but_the_others_are_compared(folder: Path, data: bytes) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import csv
 import io
 import json
@@ -76,11 +77,12 @@ def test_other_encoding_is_named_and_never_read(tmp_path: Path, name: str, encod
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_one_invalid_byte_anywhere_costs_its_document_and_is_reported(tmp_path: Path, seed: int) -> None:
+@pytest.mark.parametrize("mark", [b"", codecs.BOM_UTF8])
+def test_one_invalid_byte_anywhere_costs_its_document_and_is_reported(tmp_path: Path, mark: bytes, seed: int) -> None:
     rows = [row.encode() for row in make_rows(range(900))]
     index = random.Random(seed).randrange(len(rows))
     damaged = [*rows[:index], rows[index] + b"\x92", *rows[index + 1 :]]
-    stream = DocumentStream(write_files(tmp_path, {"a.txt": b"<|endoftext|>".join(damaged)}))
+    stream = DocumentStream(write_files(tmp_path, {"a.txt": mark + b"<|endoftext|>".join(damaged)}))
     assert list(stream) == rows[:index] + rows[index + 1 :] and "not UTF-8" in stream.skipped["a.txt"]
 
 

@@ -16,7 +16,8 @@ import torch
 from pyarrow import parquet
 
 import spikemesh
-from spikemesh.lm.data import DocumentStream, formats
+from spikemesh.errors import DataError
+from spikemesh.lm.data import DocumentStream, corpus, formats
 from spikemesh.lm.data.decoding import plain_text
 from spikemesh.lm.tokenizer import END_OF_TEXT
 from spikemesh.lm.train import evaluate_loss
@@ -103,6 +104,22 @@ def test_output_and_skipped_files(run: Run, model: Path, tmp_path: Path) -> None
     rounded = spikemesh.evaluate(model, tmp_path, quantize="int8")
     assert f"{exact['bits_per_byte']:.4f}" in out and exact["word_perplexity"] is None and len(exact["skipped"]) == 1
     assert 0 < abs(exact["bits_per_byte"] - rounded.bits_per_byte) < 0.5
+
+
+def test_score_without_the_misencoded_rows_must_be_asked_for(
+    run: Run, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "a.csv"
+    path.write_text("text\none\ntwo\nJörg\n", "cp1252")
+    code, out, err = run("eval", model, "--data", path)
+    assert (code, out) == (8, "") and "a.csv: line 4: not UTF-8" in err and "--accept-data" in err
+    code, out, err = run("eval", model, "--data", path, "--accept-data")
+    assert code == 0 and "in 2 documents" in out and "not UTF-8" in err
+
+    # The sample of a large dataset can miss the row.
+    monkeypatch.setattr(corpus, "_read_sample", lambda *_: corpus._Sample([], 6))
+    with pytest.raises(DataError, match="line 4: not UTF-8"):
+        spikemesh.evaluate(model, path)
 
 
 def test_device_must_exist_and_suit_the_model(run: Run, model: Path, tmp_path: Path) -> None:

@@ -23,8 +23,9 @@ from pathlib import Path
 from blake3 import blake3
 
 from spikemesh.checkpoint.io.filenames import INDEX, WEIGHT_SUFFIXES
-from spikemesh.errors import InvalidData
+from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.utils.files.os_errors import os_errors
+from spikemesh.utils.files.text import decode_text
 from spikemesh.utils.system.files import NO_FOLLOW, NO_WAIT, open_file
 from spikemesh.utils.system.paths import is_link
 
@@ -50,6 +51,14 @@ TRAINING_STATE = re.compile(
     r"trainer_state\.json|training_args\..*|(.*_)?results\.json|optimizer\..*|scheduler\.pt|rng_state.*"
 )
 LOG_FOLDERS = frozenset(("runs", "wandb", "logs", "mlruns", "tensorboard", "lightning_logs", "__pycache__"))
+
+
+def decode_file(path: Path, data: bytes) -> str:
+    """Decode the contents of a text file. Raise `CheckpointError` with the line of an invalid byte."""
+    try:
+        return decode_text(data)
+    except ValueError as error:
+        raise CheckpointError(f"{path}: {error}.") from None
 
 
 @dataclass(frozen=True)

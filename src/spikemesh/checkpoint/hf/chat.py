@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from spikemesh.checkpoint.hf import model_config
-from spikemesh.checkpoint.hf.auxiliary_files import AuxFolder
+from spikemesh.checkpoint.hf.auxiliary_files import AuxFolder, decode_file
 
 GENERATION_CONFIG = "generation_config.json"
 STOP_KEY = "eos_token_id"
@@ -21,7 +21,7 @@ def read_chat_template(folder: AuxFolder) -> str:
         named = [entry for entry in template if isinstance(entry, dict) and entry.get("name") == "default"]
         template = named[0].get("template") if named else json.dumps(template)
     if file := folder.files.get("chat_template.jinja"):
-        template = file.read().decode(errors="replace")
+        template = decode_file(file.path, file.read())
     return template.replace("\r\n", "\n").strip() if isinstance(template, str) else ""
 
 

@@ -13,10 +13,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from spikemesh.checkpoint.hf.auxiliary_files import AuxFile
+from spikemesh.checkpoint.hf.auxiliary_files import AuxFile, decode_file
 from spikemesh.checkpoint.io.filenames import STANDARD_STEM, parse_stem
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
-from spikemesh.utils.files.text import to_utf8
 
 NAME = "config.json"
 MAX_BYTES = 4 << 20
@@ -39,25 +38,33 @@ class ConfigChange:
 
 
 def read_config(files: Mapping[str, AuxFile], name: str = NAME) -> bytes | None:
-    """Return the contents of a JSON file in UTF-8, or None if it is missing, too large or not a JSON object."""
+    """Return the contents of a JSON file in UTF-8, or None if it is missing, too large or not a JSON object.
+
+    Raises:
+        CheckpointError: If it has an invalid byte.
+    """
     file = files.get(name)
     if file is None or file.size_bytes > MAX_BYTES:
         return None
-    text = to_utf8(file.read())
+    text = decode_file(file.path, file.read()).encode()
     try:
         return text if isinstance(json.loads(text), dict) else None
     except (ValueError, RecursionError):
         return None
 
 
-def load_config(checkpoint: Checkpoint) -> Mapping[str, object]:
-    """Parse the `config.json` that belongs to a checkpoint. Return an empty mapping if it is missing or unreadable."""
+def load_config(checkpoint: Checkpoint, *, check_encoding: bool = False) -> Mapping[str, object]:
+    """Parse the `config.json` that belongs to a checkpoint. Return an empty mapping if it is missing or unreadable.
+
+    With `check_encoding`, an invalid byte raises `CheckpointError` instead.
+    """
     location = checkpoint.path
     is_standard_file = STANDARD_STEM.fullmatch(parse_stem(location.name)) and location.is_file()
     path = (location.parent if is_standard_file else location) / NAME
     try:
         is_readable = checkpoint.files and path.is_file() and path.stat().st_size <= MAX_BYTES
-        config = json.loads(path.read_bytes()) if is_readable else None
+        data = path.read_bytes() if is_readable else b"{}"
+        config = json.loads(decode_file(path, data) if check_encoding else data)
     except (OSError, ValueError, RecursionError):
         return {}
     return config if isinstance(config, dict) else {}

@@ -15,8 +15,8 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
+from spikemesh.checkpoint.hf.auxiliary_files import decode_file
 from spikemesh.checkpoint.io.source import Checkpoint
-from spikemesh.utils.files.text import to_utf8
 
 TOKENIZER_JSON = "tokenizer.json"
 VOCAB_JSON = "vocab.json"
@@ -80,12 +80,12 @@ def read_differing_vocabularies(models: Mapping[int, Checkpoint]) -> dict[int, V
 def read_vocabulary(folder: Path) -> Vocabulary | None:
     """Read the vocabulary in `folder`. Return None if there is none, or if it has an unknown format."""
     with suppress(msgspec.DecodeError, ValueError, RecursionError):
-        if data := _read_file(folder / TOKENIZER_JSON):
+        if data := read_as_utf8(folder / TOKENIZER_JSON):
             return Vocabulary(folder / TOKENIZER_JSON, _parse_tokenizer(data))
-        added = _parse_ids(_read_file(folder / ADDED_TOKENS_JSON) or b"{}")
-        if data := _read_file(folder / VOCAB_JSON):
+        added = _parse_ids(read_as_utf8(folder / ADDED_TOKENS_JSON) or b"{}")
+        if data := read_as_utf8(folder / VOCAB_JSON):
             return Vocabulary(folder / VOCAB_JSON, _parse_ids(data) | added)
-        if data := _read_file(folder / VOCAB_TXT):
+        if data := read_as_utf8(folder / VOCAB_TXT):
             lines = [line.decode() for line in data.splitlines()]
             return Vocabulary(folder / VOCAB_TXT, dict(enumerate(lines)) | added)
     return None
@@ -121,9 +121,14 @@ def _hash_files(folder: Path) -> tuple[bytes, ...]:
     return tuple(blake3(_read_file(folder / name)).digest() for name in names)
 
 
+def read_as_utf8(path: Path) -> bytes:
+    """Like `_read_file`, but without a byte order mark. Raise `CheckpointError` if the text has an invalid byte."""
+    return decode_file(path, _read_file(path)).encode()
+
+
 def _read_file(path: Path) -> bytes:
     """Return the contents of a file, or nothing if it is missing, unreadable or too large for a tokenizer."""
     with suppress(OSError):
         if path.is_file() and path.stat().st_size <= MAX_BYTES:
-            return to_utf8(path.read_bytes())
+            return path.read_bytes()
     return b""

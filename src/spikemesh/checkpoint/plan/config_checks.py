@@ -154,7 +154,7 @@ def check_settings(plan: Plan) -> None:
     """Reject a merge of models whose configs differ in any setting that is not known to be harmless."""
     merged = {index for tensor in plan.tensors if not tensor.copied for index in tensor.operand_indices}
     models = [model for index, model in _list_models(plan).items() if index in merged]
-    configs = [(model.path, config) for model in models if (config := load_config(model))]
+    configs = [(model.path, config) for model in models if (config := load_config(model, check_encoding=True))]
     for (path, config), (other_path, other_config) in pairwise(configs):
         if difference := find_difference(config, other_config):
             key, value, other_value = difference

@@ -293,6 +293,9 @@ def _read_windows(
 class DocumentStream:
     """All documents of a dataset, or of its test split if it has one. Iterating reads them, without keeping them.
 
+    Args:
+        refuse_misencoded: Whether text that is not UTF-8 is an error, instead of being skipped.
+
     Attributes:
         num_bytes: The size of the text, which is an estimate for a large dataset.
 
@@ -306,18 +309,34 @@ class DocumentStream:
         column: str = DEFAULT_COLUMN,
         progress: Progress = SILENT,
         chat_template: ChatTemplate | None = None,
+        *,
+        refuse_misencoded: bool = False,
     ) -> None:
+        self._refuse_misencoded = refuse_misencoded
         progress.begin("scanning the dataset", 0)
         listing, self._unlisted = list_dataset(location, column, for_scoring=True)
         self._files = _open_own(listing)
         self._chat_template = chat_template
         self._reader = PieceReader(self._files, chat_template=self._chat_template)
         self.num_bytes = _read_sample(self._reader, 0, SAMPLE_PIECES, SILENT).num_dataset_bytes
+        self._check_encoding()
 
     def __iter__(self) -> Iterator[bytes]:
         self._reader = PieceReader(self._files, chat_template=self._chat_template)
         for file in self._files.listing.train:
-            yield from filter(None, self._reader.iter_texts(FilePart(file, range(file.num_bytes))))
+            for text in self._reader.iter_texts(FilePart(file, range(file.num_bytes))):
+                if text:
+                    yield text
+                else:
+                    self._check_encoding()
+            self._check_encoding()
+
+    def _check_encoding(self) -> None:
+        if self._refuse_misencoded and (misencoded := self._reader.skipped.misencoded):
+            raise DataError(
+                f"some text would not be scored, such as in {misencoded}.",
+                hint="To score only the rest, use `spikemesh eval --accept-data`.",
+            )
 
     @property
     def skipped(self) -> dict[str, str]:

@@ -311,7 +311,8 @@ class _Utf8Stream(io.RawIOBase):
 
     def __init__(self, source: IO[bytes], limit: DecodingLimit) -> None:
         self._limit = limit
-        head = source.read(HEAD_BYTES)
+        # UTF-8 is not decoded here, so that an invalid byte costs only its row.
+        head = source.read(HEAD_BYTES).removeprefix(codecs.BOM_UTF8)
         self._blocks: Iterator[bytes] = chain([head], iter(lambda: source.read(HEAD_BYTES), b""))
         if encoding := find_bom_encoding(head):
             self._blocks = (text.encode() for text in codecs.iterdecode(self._blocks, encoding))

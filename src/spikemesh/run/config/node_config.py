@@ -7,6 +7,7 @@ Only the node's owner chooses these values. Nothing from a ticket, a page or a r
 
 from __future__ import annotations
 
+import codecs
 import difflib
 import os
 import re
@@ -36,7 +37,7 @@ from spikemesh.utils.addresses import check_relay
 from spikemesh.utils.files import write_file_atomic
 from spikemesh.utils.files.hub import REPO_ID, format_location, is_remote_dataset
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.files.text import decode_text, to_utf8
+from spikemesh.utils.files.text import decode_text, find_bom_encoding
 from spikemesh.utils.system.files import read_file
 from spikemesh.utils.typed_values import format_hours, parse_hours, read_value
 from spikemesh.utils.units import quote_path
@@ -68,6 +69,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
 
     data: Annotated[str, Meta(description="dataset to train on; default: the run's, if it has one")] = ""
     column: Annotated[str, Meta(description="column of a table that holds the text")] = "text"
+    accept_data: Annotated[bool, Meta(description="true: skip the text in `data` that is not UTF-8")] = False
     allow_private_addresses: Annotated[bool, Meta(description="true: data and relays may be in your network")] = False
     hub_token_for: Annotated[str, Meta(description="Hub dataset for which your Hugging Face token may be used")] = ""
     own_hub_dataset: Annotated[str, Meta(description="the same, but not passed on to volunteers; set by init")] = ""
@@ -330,7 +332,7 @@ def read_node_config(folder: Path, is_needed: Callable[[str], bool] = lambda nam
     with os_errors("reading", path):
         if not path.exists():
             return NodeConfig()
-        data = to_utf8(read_file(path))
+        data = read_file(path).removeprefix(codecs.BOM_UTF8)
 
     def blank_unless_needed(entry: re.Match[str]) -> str:
         if entry[1] == "version" or is_needed(entry[1]):
@@ -338,7 +340,8 @@ def read_node_config(folder: Path, is_needed: Callable[[str], bool] = lambda nam
         return "\n" * entry[0].count("\n")  # An error must still name the right line.
 
     try:
-        needed = _ENTRY.sub(blank_unless_needed, data.decode(errors="surrogateescape"))
+        text = decode_text(data) if find_bom_encoding(data) else data.decode(errors="surrogateescape")
+        needed = _ENTRY.sub(blank_unless_needed, text)
         options = tomllib.loads(decode_text(needed.encode(errors="surrogateescape")))
         version = options.pop("version", VERSION)
         if not isinstance(version, int):

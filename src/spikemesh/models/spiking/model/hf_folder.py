@@ -21,7 +21,7 @@ from spikemesh.models.spiking.model.layout import Role
 from spikemesh.models.spiking.model.weights import ModelWeights, check_stored_shapes, require_finite
 from spikemesh.utils.files.os_errors import os_errors
 from spikemesh.utils.files.safetensors_header import TOKENIZER_HASH_NAME
-from spikemesh.utils.files.text import to_utf8
+from spikemesh.utils.files.text import decode_text
 
 CONFIG = "config.json"
 MODEL_TYPE = "spikemesh"
@@ -107,6 +107,6 @@ def _read_json(path: Path) -> dict[str, Any]:
             raise InvalidData(f"its folder has no {path.name} of at most {MAX_JSON_BYTES >> 20} MB")
         data = path.read_bytes()
     try:
-        return msgspec.json.decode(to_utf8(data), type=dict[str, Any])
+        return msgspec.json.decode(decode_text(data), type=dict[str, Any])
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
         raise InvalidData(f"its {path.name} is not a JSON object: {error!s:.200}") from error

@@ -41,6 +41,7 @@ def eval(
         typer.Option(metavar="DATASET", help=f"Text to score. {DATA_FORMATS_HELP} Default: the run's validation set."),
     ] = None,
     column: Annotated[list[str] | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
+    accept_data: Annotated[bool, typer.Option("--accept-data", help="Skip text that is not UTF-8.")] = False,
     device: Annotated[
         str, typer.Option(help="auto, cpu, cuda, cuda:N, xpu or mps.", autocompletion=complete_device)
     ] = "auto",
@@ -78,7 +79,7 @@ def eval(
     if tasks is not None:
         from spikemesh.models.tasks import evaluate_tasks
 
-        refuse_options(context, ["data", "column"], "cannot be combined with --tasks")
+        refuse_options(context, ["data", "column", "accept_data"], "cannot be combined with --tasks")
         with show_progress() as progress, usage_errors():
             results = evaluate_tasks(
                 source,
@@ -95,8 +96,9 @@ def eval(
             _print_scores(results)
         return
     refuse_options(context, ["include_path", "num_fewshot", "limit"], "applies only with --tasks")
+    columns = join_columns(column) or "text"
     with show_progress() as progress:
-        result = evaluate(source, data, column=join_columns(column) or "text", device=device, progress=progress)
+        result = evaluate(source, data, column=columns, accept_data=accept_data, device=device, progress=progress)
     if as_json:
         skipped = {escape_name(name): escape_name(reason) for name, reason in result.skipped.items()}
         print_json(msgspec.structs.replace(result, skipped=skipped))
