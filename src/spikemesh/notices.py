@@ -189,7 +189,6 @@ class Code(StrEnum):
     UPDATE_CLIPPED = auto()
     BUFFERS_REPLACED = auto()
     BUFFERS_NOT_FINITE = auto()
-    BUFFER_CHANGES_DISCARDED = auto()
 
     # Conditions: problems of the node
     DISK_NEARLY_FULL = auto()

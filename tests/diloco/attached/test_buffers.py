@@ -203,7 +203,7 @@ def test_any_buffer_is_accepted(tmp_path: Path, caplog: Log, run: Run) -> None:
     assert torch.equal(load_file(tmp_path / "out.safetensors")["b_complex64"], expected.b_complex64)
 
 
-def test_buffer_can_be_resized_and_a_change_without_a_step_is_reported(tmp_path: Path, caplog: Log) -> None:
+def test_buffer_can_be_resized_and_a_change_without_a_step_is_kept(tmp_path: Path, caplog: Log) -> None:
     """The observers of quantization-aware training resize their buffers."""
     loop = Loop()
     loop.model.register_buffer("resized", torch.zeros(1))
@@ -211,7 +211,9 @@ def test_buffer_can_be_resized_and_a_change_without_a_step_is_reported(tmp_path:
     with loop.attach(tmp_path / "run"):
         loop.model.get_buffer("resized").resize_(8).zero_()
         loop.model.get_buffer("recalibrated").add_(1)
-    assert list_logged_field(caplog, Code.BUFFER_CHANGES_DISCARDED, "names") == [["recalibrated"]]
+    assert loop.model.get_buffer("recalibrated") == 1
+    (notice,) = find_logged(caplog, Code.NO_STEP_TAKEN)
+    assert "recalibrated" in notice.text and "resized" not in notice.text
 
 
 def test_failed_attach_leaves_no_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

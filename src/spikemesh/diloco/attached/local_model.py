@@ -14,7 +14,7 @@ from spikemesh.diloco.attached.description import find_lr_multipliers, find_peak
 from spikemesh.diloco.attached.local_state import LocalState
 from spikemesh.diloco.attached.model import AttachedModel
 from spikemesh.diloco.attached.weights import AttachedWeights
-from spikemesh.diloco.attached_model import AttachConfig, format_names, unpack_masks
+from spikemesh.diloco.attached_model import AttachConfig, unpack_masks
 from spikemesh.diloco.learner import Learner, LocalModel, RoundSummary
 from spikemesh.diloco.mirror import Mirror
 from spikemesh.diloco.outer import OuterConfig, OuterOptimizer
@@ -124,11 +124,10 @@ class AttachedLocalModel(LocalModel):
     def finish(self) -> None:
         """After the node has stopped, compare and save the tensors that are not shared."""
         self.local.finish(has_stepped=self.has_stepped)
-        changed = {} if self.has_stepped else self._buffers.collect_changes().arrays
-        if changed:
-            text = f"discarded your changes to {format_names(changed)}, because the optimizer took no step"
-            hint = "Change buffers after the `with` block, or take a step to publish them."
-            log_notice(Notice.warning(Code.BUFFER_CHANGES_DISCARDED, text, hint=hint, names=sorted(changed)))
+
+    def list_unpublished_buffers(self) -> list[str]:
+        """Return the buffers that the loop has changed without taking a step, so that no update has carried them."""
+        return [] if self.has_stepped else sorted(self._buffers.collect_changes().arrays)
 
     def load_merged_model(self) -> None:
         """After the node has stopped, replace the model's weights and buffers by the merged ones."""

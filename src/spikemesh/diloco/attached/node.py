@@ -28,11 +28,12 @@ from spikemesh.diloco.attached.pacing import Pacer
 from spikemesh.diloco.attached.start import Settings, check_arguments, create_or_resume, is_ticket, join, read_ticket
 from spikemesh.diloco.attached.step_log import StepLog
 from spikemesh.diloco.attached.training import AttachedTraining, Service
+from spikemesh.diloco.attached_model import format_names
 from spikemesh.diloco.drift_correction import DriftCorrection
 from spikemesh.diloco.hook import StepHook
-from spikemesh.errors import DataError, StoreError, TicketError, TrafficLimitReached
+from spikemesh.errors import DataError, SpikemeshError, StoreError, TicketError, TrafficLimitReached
 from spikemesh.notices import Code, Notice, log_notice
-from spikemesh.utils.units import quote_path
+from spikemesh.utils.units import ID_DIGITS, quote_path
 
 MAX_WAIT_S = 30.0
 """The longest that one step waits for a job. It waits only for computation and the disk, never for the network."""
@@ -265,7 +266,16 @@ class AttachedNode:
         with contextlib.suppress(TrafficLimitReached):  # Like the time limit, it is no failure of the script.
             self._thread.ended.result()
         self._model.finish()
-        if is_flushed:
+        if (forgery := self._find_forgery()) is not None:
+            raise forgery
+        if unpublished := self._model.list_unpublished_buffers():
+            text = (
+                f"you have changed {format_names(unpublished)}, but the optimizer took no step. Nothing was published, "
+                "and the merged model was not loaded, so that the model keeps your values"
+            )
+            hint = "Change buffers after the `with` block, or take a step to publish them."
+            log_notice(Notice.warning(Code.NO_STEP_TAKEN, text, hint=hint, names=unpublished))
+        elif is_flushed:
             self._model.load_merged_model()
             self._report_final_loss()
         else:
@@ -274,6 +284,20 @@ class AttachedNode:
         if self._evaluation_error is not None and ending is Ending.FINISHED:  # Else it would hide the loop's error.
             raise self._evaluation_error
         return self
+
+    def _find_forgery(self) -> SpikemeshError | None:
+        """Return the error that keeps a script from taking a forged model for its result."""
+        session = self._service.session
+        wrong = session.node.ledger.sum_check.wrong
+        if wrong is None or not session.config.pause_on_harm:
+            return None
+        folder = quote_path(self.folder.path)
+        return SpikemeshError(
+            f"the key {wrong.signer.hex()[:ID_DIGITS]} has signed a model that is not the sum of its updates, so this "
+            "worker has stopped publishing, and your model may contain that forgery.",
+            hint=f"`spikemesh status {folder}` says how the admin can repair the run. To use it regardless, run "
+            f"`spikemesh config {folder} --set pause-on-harm=false`, and attach again.",
+        )
 
     def _report_final_loss(self) -> None:
         """Measure the final model, save the result for `status`, and warn if it is clearly worse than the best."""

@@ -296,6 +296,7 @@ class Swarm:
 
         Raises:
             SpikemeshError: If the node failed earlier, for example on a full disk. The model keeps its own weights.
+                Also if a sealer has signed a wrong sum, which those weights may contain.
             ModelMismatch: If the loop has loaded other weights, has changed a tensor that is not shared, or has
                 reported no replay of its CUDA graph.
         """

@@ -15,6 +15,7 @@ from spikemesh.diloco.attached_model import AttachConfig, ModelDescription
 from spikemesh.diloco.job_thread import JobThread
 from spikemesh.diloco.learner import Learner
 from spikemesh.diloco.round_length import RoundLength
+from spikemesh.diloco.rounds.harm import HarmCheck
 from spikemesh.diloco.rounds.manager import LoopState
 from spikemesh.diloco.rounds.worker import Worker
 from spikemesh.notices import Notice
@@ -97,10 +98,13 @@ class AttachedTraining:
             worker.rounds.stop()
             await service.jobs.close()
 
+        # Without the run's own validation set and metrics, this check finds only a forged model.
+        harm = HarmCheck(session.node.ledger, has_similar_data=False) if session.config.pause_on_harm else None
         return Worker(
             node=session.node,
             loop=serve_loop,
             folder=session.folder.path,
             get_pause_reason=get_pause_reason,
+            harm=harm,
             restart_hint="Start your training script again to continue.",
         )

@@ -19,8 +19,8 @@ NUM_SILENT_STEPS = 100
 """Neurons can fall silent for a few steps, and then fire again."""
 
 HINT = (
-    "It resumes once the admin has acted, and `spikemesh status FOLDER` says how. To train regardless, start the node "
-    "with --set pause-on-harm=false."
+    "It resumes once the admin has acted, and `spikemesh status FOLDER` says how. To train regardless, run "
+    "`spikemesh config FOLDER --set pause-on-harm=false`, and start the node again."
 )
 
 
@@ -79,6 +79,6 @@ class HarmCheck:
         if len(recent) < num_points or min(recent) <= SPIKE_RATIO * best:
             return False
         is_recovering = recent[-1] < recent[-NUM_RISEN_POINTS]
-        # `init` has asked before it accepted many epochs, so memorizing the text is the founder's choice.
+        # `init` has warned of a budget of many epochs, so memorizing the text is the founder's choice.
         is_overfitting = self._training_loss <= best
         return not is_recovering and not is_overfitting
