@@ -155,12 +155,8 @@ BOMBS: dict[str, Callable[[], bytes]] = {
 }
 
 
-@each_reader
-@pytest.mark.parametrize("name", BOMBS)
-def test_work_is_bounded_by_the_stored_size(name: str, is_sample: bool) -> None:
-    """Function calls and pyarrow's allocations stand for the time, which would depend on the machine."""
-    data = BOMBS[name]()
-    max_cost = tables.MIN_MAX_COST + 256 * len(data)
+def measure(name: str, data: bytes, *, is_sample: bool) -> tuple[int, DataError | None, int]:
+    """Read a file, and return the number of function calls, the error, and the peak of pyarrow's allocations."""
     num_calls = 0
     idle_bytes = pa.total_allocated_bytes()
     peak_bytes = 0
@@ -175,8 +171,58 @@ def test_work_is_bounded_by_the_stored_size(name: str, is_sample: bool) -> None:
         _, error = read(name, data, is_sample=is_sample)
     finally:
         sys.setprofile(None)
+    return num_calls, error, peak_bytes
+
+
+@each_reader
+@pytest.mark.parametrize("name", BOMBS)
+def test_work_is_bounded_by_the_stored_size(name: str, is_sample: bool) -> None:
+    """Function calls and pyarrow's allocations stand for the time, which would depend on the machine."""
+    data = BOMBS[name]()
+    max_cost = tables.MIN_MAX_COST + 256 * len(data)
+    num_calls, error, peak_bytes = measure(name, data, is_sample=is_sample)
     assert "decodes to far more" in str(error)
     assert num_calls < max_cost and peak_bytes < 4 * max_cost + formats.LARGE_READ_BYTES
+
+
+MAX_BATCH_BYTES = 1 << 20
+PADDED: dict[str, tuple[Callable[[], bytes], str | None]] = {
+    "page.parquet": (BOMBS["page.parquet"], "at once"),
+    "understated page.parquet": (BOMBS["understated page.parquet"], "at once"),
+    "list of nulls.parquet": (BOMBS["list of nulls.parquet"], "at once"),
+    "wide nulls.parquet": (BOMBS["wide nulls.parquet"], "at once"),
+    "prefixes.parquet": (lambda: to_parquet(["a" * 100_000] * 256, compression="zstd", **DELTAS), "at once"),
+    "list of references.parquet": (
+        lambda: to_parquet(in_one_list(refer_to_one_string(4)), compression="zstd"),
+        "a row",
+    ),
+    "dictionary.parquet": (lambda: to_parquet(refer_to_one_string(64), compression="zstd"), None),
+    "string.arrow": (lambda: to_arrow(["a" * 20_000_000]), "at once"),
+    "dictionary.arrow": (lambda: to_arrow(pa.array(["a" * 20_000_000]).dictionary_encode()), "at once"),
+    "list of nulls.arrow": (lambda: to_arrow(in_one_list(pa.nulls(10_000))), "a row"),
+}
+
+
+@each_reader
+@pytest.mark.usefixtures("any_expansion")
+@pytest.mark.parametrize("name", PADDED)
+def test_memory_is_bounded_whatever_the_size(name: str, is_sample: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Padding raises the limit of a file's work, as `any_expansion` does."""
+    monkeypatch.setattr(tables, "MIN_BATCH_BYTES", MAX_BATCH_BYTES)
+    monkeypatch.setattr(tables, "MAX_ROW_COST", MAX_BATCH_BYTES)
+    make_file, cause = PADDED[name]
+    _, error, peak_bytes = measure(name, make_file(), is_sample=is_sample)
+    assert error is None if cause is None else cause in str(error)
+    assert peak_bytes < 6 * MAX_BATCH_BYTES + formats.LARGE_READ_BYTES
+
+
+@pytest.mark.parametrize("encode", [partial(to_parquet, compression="zstd"), to_arrow])
+def test_large_page_of_ordinary_text_is_read(encode: Callable[[Any], bytes], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tables, "MIN_BATCH_BYTES", 0)
+    texts = [random.Random(seed).randbytes(500).hex() for seed in range(300)]
+    assert read("a", encode(texts), is_sample=False) == ([text.encode() for text in texts], None)
+    monkeypatch.setattr(tables, "MAX_BATCH_BYTES", 200_000)
+    assert "at once" in str(read("a", encode(texts), is_sample=False)[1])
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "a.parquet", "a.arrow"])

@@ -30,7 +30,8 @@ from itertools import accumulate, chain, islice
 from typing import IO, Any, NamedTuple, cast
 
 from spikemesh.errors import DataError, MissingPackage, SpikemeshError
-from spikemesh.lm.data.decoding import plain_text
+from spikemesh.lm.data.decoding import plain_text, tables
+from spikemesh.lm.data.decoding.arrow_batches import BatchCheckingStream
 from spikemesh.lm.data.decoding.csv_tables import iter_csv_rows
 from spikemesh.lm.data.decoding.encoding import HEAD_BYTES, REASON_NOT_UTF8, WrongEncoding, check_head
 from spikemesh.lm.data.decoding.parquet_pages import Chunk, PageCheckingFile
@@ -282,7 +283,7 @@ def _iter_stream(
 ) -> Iterator[Row]:
     if head.startswith(ARROW_STREAM_MAGIC):
         survey.is_table = True
-        batches = _import_pyarrow("an Arrow file").ipc.open_stream(source)
+        batches = _import_pyarrow("an Arrow file").ipc.open_stream(BatchCheckingStream(source, limit))
         yield from iter_batch_rows(batches, select_columns(batches.schema, rows), rows, limit)
         return
     stream = io.BufferedReader(_Utf8Stream(_decompress(source, head), limit), HEAD_BYTES)
@@ -419,10 +420,18 @@ def _iter_row_group(
     page_bytes = sum(chunk.metadata.total_uncompressed_size for chunk in chunks)
     limit.check(page_bytes + sum(chunk.value_cost * chunk.metadata.num_values for chunk in chunks))
     file.watch(chunks, limit)
-    # All rows may refer to one string that fills the pages.
-    batch_rows = max(1, min(max_batch_rows, limit.remaining // max(1, page_bytes)))
-    batches = table.iter_batches(batch_rows, row_groups=[number], columns=selection.names, use_threads=False)
-    return iter_batch_rows(batches, selection.columns, rows, limit)
+    mean_row_bytes = max(0, page_bytes) // max(1, table.metadata.row_group(number).num_rows)
+
+    def iter_batches() -> Iterator[Any]:
+        """The first batch has one row. Reading that shows the true sizes of the dictionaries."""
+        for batch in table.iter_batches(1, row_groups=[number], columns=selection.names, use_threads=False):
+            yield batch
+            file.start_batch()
+            row_bytes = 1 + mean_row_bytes + file.dictionary_bytes
+            batch_rows = min(limit.remaining, tables.MIN_BATCH_BYTES) // row_bytes
+            table.reader.set_batch_size(max(1, min(batch_rows, max_batch_rows)))
+
+    return iter_batch_rows(iter_batches(), selection.columns, rows, limit)
 
 
 def _sample_row_groups(

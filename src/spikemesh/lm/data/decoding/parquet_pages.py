@@ -12,13 +12,14 @@ import io
 from bisect import bisect_left, insort
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import compress
 from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from spikemesh.errors import DataError
-from spikemesh.lm.data.decoding.tables import MARK_COST, DecodingLimit
+from spikemesh.lm.data.decoding.tables import MARK_COST, DecodingLimit, check_batch_size
 from spikemesh.lm.data.files import RangeFile
 from spikemesh.utils.files.parquet_header import PageHeader, read_page_header, read_varint, read_zigzag
 
@@ -53,9 +54,14 @@ class Chunk:
         """A value of a fixed size takes that much memory, even if it is null."""
         return MARK_COST + (int(self.leaf.length) if self.leaf.physical_type == "FIXED_LEN_BYTE_ARRAY" else 0)
 
+    @property
+    def is_in_list(self) -> bool:
+        return bool(self.leaf.max_repetition_level)
+
     def may_repeat(self, header: PageHeader) -> bool:
-        is_in_list = self.leaf.max_repetition_level > 0 and self.leaf.physical_type == "BYTE_ARRAY"
-        return is_in_list and (header.is_dictionary or header.encoding in (*DICTIONARY_ENCODINGS, DELTA_BYTE_ARRAY))
+        uses_dictionary = header.is_dictionary or header.encoding in DICTIONARY_ENCODINGS
+        is_text = self.leaf.physical_type == "BYTE_ARRAY"
+        return is_text and (header.encoding == DELTA_BYTE_ARRAY or (uses_dictionary and self.is_in_list))
 
     def measure_repeats(self, header: PageHeader, stored: bytes) -> int:
         """Return the bytes of text that a page takes from the dictionary, or from the starts of earlier strings."""
@@ -63,7 +69,8 @@ class Chunk:
         if header.is_dictionary:
             self.entry_sizes = np.fromiter((_skip_string(page) for _ in range(header.num_values)), np.int64)
             return 0
-        for encoding in header.level_encodings:  # A leaf in a list has both kinds of levels.
+        max_levels = self.leaf.max_repetition_level, self.leaf.max_definition_level
+        for encoding in compress(header.level_encodings, max_levels):  # Levels that can only be 0 are not stored.
             if encoding != RLE:
                 raise ValueError("a page has levels in an obsolete encoding")
             _skip_string(page)
@@ -148,10 +155,15 @@ class _NextPage(NamedTuple):
     offset: int
     num_values: int
     chunk_index: int
+    is_first: bool = False
 
 
 class PageCheckingFile(RangeFile):
-    """Passes reads on to a Parquet file, and raises an exception if they contain the header of too costly a page."""
+    """Passes reads on to a Parquet file, and raises an exception if they contain the header of too costly a page.
+
+    Attributes:
+        dictionary_bytes: The size of the dictionaries outside lists. Each row may refer to a string that fills one.
+    """
 
     def __init__(self, file: RangeFile) -> None:
         super().__init__(self._read_and_check, file.num_bytes)
@@ -163,12 +175,19 @@ class PageCheckingFile(RangeFile):
         self._limit = copy.copy(limit)  # The caller counts the decoded rows, which must not count twice.
         self._chunks = list(chunks)
         self._num_repeated_bytes = 0
+        self.dictionary_bytes = 0
+        self.start_batch()
         self._next_pages: list[_NextPage] = []  # They are sorted.
         for index, chunk in enumerate(self._chunks):
             metadata = chunk.metadata
             starts_with_dictionary = 0 < (metadata.dictionary_page_offset or 0) < metadata.data_page_offset
             offset = metadata.dictionary_page_offset if starts_with_dictionary else metadata.data_page_offset
-            insort(self._next_pages, _NextPage(offset, metadata.num_values, index))
+            insort(self._next_pages, _NextPage(offset, metadata.num_values, index, is_first=True))
+
+    def start_batch(self) -> None:
+        """Note that pyarrow has returned a batch. The pages that it reads until the next may all be in that one."""
+        self._batch_cost = 0
+        self._batch_stored_bytes = 0
 
     def _read_and_check(self, offset: int, num_bytes: int) -> bytes:
         self._file.seek(offset + num_bytes)  # An error names the position before which the damage lies.
@@ -188,12 +207,23 @@ class PageCheckingFile(RangeFile):
             stream.seek(page.offset)
             header = read_page_header(stream)
             end = stream.tell() + header.stored_bytes
-            self._limit.spend(max(header.stored_bytes, header.decoded_bytes) + chunk.value_cost * header.num_values)
+            if header.is_dictionary and not page.is_first:  # It would come after the size of a batch was chosen.
+                raise ValueError("a dictionary follows another page")
+            if header.is_dictionary and not chunk.is_in_list:
+                self.dictionary_bytes += max(header.stored_bytes, header.decoded_bytes)
+            self._batch_stored_bytes += header.stored_bytes
+            self._count_in_batch(max(header.stored_bytes, header.decoded_bytes) + chunk.value_cost * header.num_values)
             if chunk.may_repeat(header):
-                self._count_repeats(chunk.measure_repeats(header, stream.read(header.stored_bytes)))
+                count = self._count_repeats if chunk.is_in_list else self._count_in_batch
+                count(chunk.measure_repeats(header, stream.read(header.stored_bytes)))
             num_values = page.num_values if header.is_dictionary else page.num_values - header.num_values
             insort(self._next_pages, _NextPage(end, num_values, page.chunk_index))
         return data
+
+    def _count_in_batch(self, cost: int) -> None:
+        self._limit.spend(cost)
+        self._batch_cost += cost
+        check_batch_size(self._batch_cost, min(self._batch_stored_bytes, self.num_bytes))
 
     def _count_repeats(self, num_bytes: int) -> None:
         self._limit.spend(num_bytes)

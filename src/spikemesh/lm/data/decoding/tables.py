@@ -35,6 +35,14 @@ MARK_COST = 16
 OBJECT_COST = 128
 """The cost of a row, or of a value that is converted from Arrow to Python."""
 
+MAX_ROW_COST = 64 << 20
+"""The limit for converting one row from Arrow to Python."""
+
+MIN_BATCH_BYTES = 128 << 20
+MAX_BATCH_BYTES = 1 << 30
+BATCH_BYTES_PER_BYTE = 8
+"""pyarrow may always decode the least of these at once, and up to the most if that is no more compressed than text."""
+
 BATCH_ROWS = 256
 JSON_BLOCK_BYTES = 64 << 10
 JSON_START = re.compile(rb'\s*(\[\s*)?\{\s*"[^"\n]*"\s*:')
@@ -57,6 +65,14 @@ class DecodingLimit:
 
     def __init__(self, stored_bytes: int) -> None:
         self.remaining = MIN_MAX_COST + MAX_COST_PER_BYTE * stored_bytes
+        self._remaining_after_row = 0  # What is left once the current row has reached its own limit.
+
+    def start_row(self) -> None:
+        """Limit the cost until `end_row`, because a row must fit into memory whatever the size of its file."""
+        self._remaining_after_row = max(0, self.remaining - MAX_ROW_COST)
+
+    def end_row(self) -> None:
+        self._remaining_after_row = 0
 
     def extend(self, stored_bytes: int) -> None:
         """Allow for the decoding of further bytes of the file."""
@@ -68,6 +84,8 @@ class DecodingLimit:
                 "it decodes to far more than text of its size does; remove its blank or repeated rows, or convert it "
                 "to JSON Lines without compression"
             )
+        if cost > self.remaining - self._remaining_after_row:
+            raise DataError(f"a row decodes to more than {MAX_ROW_COST >> 20} MiB; split it into several rows")
 
     def spend(self, cost: int) -> None:
         self.check(cost)
@@ -77,6 +95,15 @@ class DecodingLimit:
         """Count text that is about to be split into lines or parsed as JSON."""
         num_marks = len(text) - len(text.translate(None, MARKS))
         self.spend(len(text) + MARK_COST * num_marks)
+
+
+def check_batch_size(decoded_bytes: int, stored_bytes: int) -> None:
+    """Raise `DataError` if pyarrow is about to decode too much at once. Padding a file raises only `DecodingLimit`."""
+    max_bytes = min(MIN_BATCH_BYTES + BATCH_BYTES_PER_BYTE * stored_bytes, MAX_BATCH_BYTES)
+    if decoded_bytes > max_bytes:
+        raise DataError(
+            f"it decodes to more than {max_bytes >> 20} MiB at once; write it with smaller row groups or batches"
+        )
 
 
 JSON_SUFFIXES = frozenset({".jsonl", ".ndjson", ".json"})
@@ -229,6 +256,7 @@ def iter_batch_rows(
         batch.validate(full=True)
         if columns is None:
             if batch.num_rows:
+                limit.start_row()
                 first_row = batch[:1].to_struct_array()[0]
                 raise explain_missing_text(_convert_scalar(first_row, limit), rows.column)
             continue
@@ -242,7 +270,9 @@ def iter_batch_rows(
                 yield from (text or b"" for text in part.view(binary_types[type(texts)]).to_pylist())
             continue
         for scalars in zip(*map(batch.column, names), strict=True):
+            limit.start_row()
             row = {name: _convert_scalar(scalar, limit) for name, scalar in zip(names, scalars, strict=True)}
+            limit.end_row()
             yield rows.read_columns(row, columns)
 
 
@@ -268,12 +298,15 @@ def _convert_scalar(scalar: Any, limit: DecodingLimit, *, is_nested: bool = Fals
     if isinstance(scalar, pa.ListScalar):
         return [_convert_scalar(item, limit, is_nested=is_nested) for item in scalar.values]
     if isinstance(scalar, pa.ExtensionScalar) and scalar.type.extension_name == "arrow.json":
+        limit.check(scalar.value.as_buffer().size)
         text = scalar.value.as_py()  # `datasets` uses this type for varying chat turns.
         limit.spend_on_text(text.encode())
         return json.loads(text)
     if isinstance(scalar, (pa.DictionaryScalar, pa.RunEndEncodedScalar, pa.UnionScalar, pa.ExtensionScalar)):
         return _convert_scalar(scalar.value, limit, is_nested=is_nested)
 
+    if isinstance(scalar, pa.BinaryScalar):  # That includes strings, which can take four times their size in Python.
+        limit.check(scalar.as_buffer().size)
     value = scalar.as_py()
     if isinstance(value, str | bytes):
         limit.spend(len(value))
