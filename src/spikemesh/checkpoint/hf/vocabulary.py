@@ -6,7 +6,7 @@ mixes unrelated tokens, although the shapes match. The checks in `plan` use this
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -70,11 +70,16 @@ def read_differing_vocabularies(models: Mapping[int, Checkpoint]) -> dict[int, V
     The result has the keys of `models`. The files are hashed first, because parsing takes far longer and most merges
     have only one tokenizer.
     """
-    folders = {key: model.files[0].path.parent for key, model in models.items() if model.files}
-    if len({_hash_files(folder) for folder in set(folders.values())}) < 2:
-        return {}
+    folders = find_differing_folders(models, (TOKENIZER_JSON, VOCAB_JSON, VOCAB_TXT, ADDED_TOKENS_JSON))
     vocabularies = {key: read_vocabulary(folder) for key, folder in folders.items()}
     return {key: vocabulary for key, vocabulary in vocabularies.items() if vocabulary is not None}
+
+
+def find_differing_folders(models: Mapping[int, Checkpoint], names: Sequence[str]) -> dict[int, Path]:
+    """Return the folder of each model that has one, or nothing if the files with these names are identical in all."""
+    folders = {key: model.files[0].path.parent for key, model in models.items() if model.files}
+    hashes = {tuple(blake3(_read_file(folder / name)).digest() for name in names) for folder in set(folders.values())}
+    return folders if len(hashes) > 1 else {}
 
 
 def read_vocabulary(folder: Path) -> Vocabulary | None:
@@ -114,11 +119,6 @@ def _parse_tokenizer(data: bytes) -> dict[int, str]:
 
 def _parse_ids(data: bytes) -> dict[int, str]:
     return {token_id: token for token, token_id in msgspec.json.decode(data, type=dict[str, int]).items()}
-
-
-def _hash_files(folder: Path) -> tuple[bytes, ...]:
-    names = (TOKENIZER_JSON, VOCAB_JSON, VOCAB_TXT, ADDED_TOKENS_JSON)
-    return tuple(blake3(_read_file(folder / name)).digest() for name in names)
 
 
 def read_as_utf8(path: Path) -> bytes:

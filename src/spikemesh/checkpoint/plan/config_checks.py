@@ -2,7 +2,7 @@
 
 There are three checks, which all run before any tensor is merged. `check_labels` compares the class that each row of a
 classifier stands for, `check_vocabularies` the token that each row of an embedding stands for, and `check_settings`
-config values such as the activation function.
+config values such as the activation function, and the rules of the tokenizers.
 
 Models are keyed by their index among the merge's sources. The model that they were fine-tuned from, if given, has the
 key `BASE_INDEX`.
@@ -18,7 +18,13 @@ from pathlib import Path
 from spikemesh.checkpoint.hf.model_config import load_config
 from spikemesh.checkpoint.hf.settings import find_difference
 from spikemesh.checkpoint.hf.tensor_names import EMBEDDINGS, HEADS
-from spikemesh.checkpoint.hf.vocabulary import Vocabulary, hash_sentencepiece_model, read_differing_vocabularies
+from spikemesh.checkpoint.hf.tokenizer_rules import RULE_FILES, find_differing_rule, read_rules
+from spikemesh.checkpoint.hf.vocabulary import (
+    Vocabulary,
+    find_differing_folders,
+    hash_sentencepiece_model,
+    read_differing_vocabularies,
+)
 from spikemesh.checkpoint.io.source import Checkpoint, TensorInfo
 from spikemesh.checkpoint.plan.sources import BASE_INDEX
 from spikemesh.checkpoint.plan.tensors import Plan
@@ -151,7 +157,7 @@ def _make_vocabulary_error(tensor: TensorInfo, difference: str) -> CheckpointErr
 
 
 def check_settings(plan: Plan) -> None:
-    """Reject a merge of models whose configs differ in any setting that is not known to be harmless."""
+    """Reject a merge of models whose configs or tokenizers differ in any setting that is not known to be harmless."""
     merged = {index for tensor in plan.tensors if not tensor.copied for index in tensor.operand_indices}
     models = [model for index, model in _list_models(plan).items() if index in merged]
     configs = [(model.path, config) for model in models if (config := load_config(model, check_encoding=True))]
@@ -163,6 +169,25 @@ def check_settings(plan: Plan) -> None:
                 f"{other_path}, so the same weights may compute different things.",
                 hint="Merge models with the same settings, or choose the config of the result to merge these "
                 "anyway (--aux-from FOLDER).",
+            )
+    _check_tokenizer_rules(dict(enumerate(models)))
+
+
+def _check_tokenizer_rules(models: Mapping[int, Checkpoint]) -> None:
+    """Compare the tokenizers with equal vocabularies. With others, all token rows come from one of the models."""
+    folders = find_differing_folders(models, RULE_FILES)
+    if not folders:
+        return
+    digests = {key: vocabulary.digest for key, vocabulary in read_differing_vocabularies(models).items()}
+    rules = {key: read_rules(folder) for key, folder in folders.items()}
+    for one, other in combinations(folders, 2):
+        if digests.get(one) == digests.get(other) and (difference := find_differing_rule(rules[one], rules[other])):
+            name, value, other_value = difference
+            raise CheckpointError(
+                f"the tokenizers differ in their {name}: {value!r:.150} in {folders[one]}, but "
+                f"{other_value!r:.150} in {folders[other]}, so one text may give them different tokens.",
+                hint="Merge models with the same tokenizer, or choose that of the result to merge these anyway "
+                "(--aux-from FOLDER).",
             )
 
 
