@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -25,8 +26,9 @@ from spikemesh.models.benchmark import StepTimes, extrapolate_round
 from spikemesh.models.spiking.layers import BlockSparseLinear
 from spikemesh.models.spiking.layers.fused.trial import FusedOp
 from spikemesh.models.spiking.model import SpikingLM
+from spikemesh.notices import Code, Notice
 from spikemesh.run.folder import RunFolder
-from spikemesh.ui.cli.commands.doctor import bench, bench_parts, bench_process, command
+from spikemesh.ui.cli.commands.doctor import bench, bench_parts, bench_process, bench_public, command
 from spikemesh.ui.cli.commands.doctor.bench_process import Channel, Options, Request
 from spikemesh.ui.cli.commands.doctor.bench_report import Report, Row, anonymize
 from spikemesh.utils.progress import SILENT
@@ -298,6 +300,17 @@ def test_crash_keeps_the_earlier_rows_and_names_its_place(tmp_path: Path, monkey
     cause = "0xc0000005" if IS_WINDOWS else signal.strsignal(signal.SIGSEGV)
     assert all(part in crash for part in (cause, "LLVM ERROR", "child.py"))
     assert str(tmp_path) not in crash
+
+
+def test_report_says_why_its_guest_does_not_train(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bench_public, "TIMEOUT_S", -1.0)
+    busy = Notice.info(Code.PAUSED_WHILE_BUSY, "training is paused, because another program uses the GPU")
+    node = Mock()
+    node.statistics.return_value = Mock(num_own_updates=0, worker=Mock(pause_reason=busy))
+    channel = Mock()
+    with pytest.raises(SpikemeshError, match=busy.text):
+        bench_public._train([node, node], Mock(), "cpu", channel)
+    assert busy.text in channel.begin.call_args.args[0], "the user is told while waiting"
 
 
 def test_report_does_not_say_whose_machine_it_is(monkeypatch: pytest.MonkeyPatch) -> None:

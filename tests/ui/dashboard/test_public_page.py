@@ -181,6 +181,19 @@ def test_each_of_2000_volunteers_finds_their_rank(
     assert "Nobody" in page.inner_text("#workers-count")
 
 
+def test_name_is_found_as_its_owner_types_it(page: Page, folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = ["José María <b>Ñu</b>", "Jose", "山田 太郎"]
+    members = [
+        make_member(index, "guest", 9 - index, name=name, standing="established") for index, name in enumerate(names)
+    ]
+    monkeypatch.setattr("spikemesh.ui.dashboard.public_ranking.list_members", lambda _: members)
+    show(page, render(folder))
+    ranks_by_text = {names[0]: "1", "José María Ñu": "1", "NU jose": "1", "JOSÉ": "21", "太郎": "3", "José Luis": ""}
+    for text, ranks in ranks_by_text.items():
+        page.fill("#search", text)
+        assert "".join(page.locator("#workers td:first-child").all_inner_texts()) == ranks, text
+
+
 def test_workers_of_earlier_runs_take_no_rank_in_this_one(page: Page, folder: RunFolder) -> None:
     state = parse_state(render(folder))
     state["ranking"] |= {"workers": [["new", "ab", 1, 1]], "earlier_workers": [["old", "cd", 9, 0]], "num_workers": 2}
