@@ -17,22 +17,15 @@ from functools import partial
 from pathlib import Path
 
 from spikemesh.errors import require_extras
-from spikemesh.lm.presets import with_budget
 from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.notices import Notice, log_notice
-from spikemesh.run.config.node_config import encode_dataset, encode_path
-from spikemesh.run.config.parsing import (
-    MAX_REHEARSED_GUESTS,
-    check_run_name,
-    check_seed,
-    normalize_bucket_urls,
-    parse_tokens,
-)
+from spikemesh.run.config.node_config import encode_dataset
+from spikemesh.run.config.parsing import MAX_REHEARSED_GUESTS, normalize_bucket_urls
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.handle import Run
 from spikemesh.run.node_thread import NodeThread
 from spikemesh.utils.addresses import check_relay
-from spikemesh.utils.files.hub import check_dataset_exists, join_locations
+from spikemesh.utils.files.hub import check_dataset_exists
 
 
 def create(
@@ -132,46 +125,43 @@ def create(
     """
     require_extras("node", "train")
     from spikemesh.lm.create import TokenizerFit
-    from spikemesh.models.new_run import RunRequest, create_requested_run
-    from spikemesh.models.trials.options import fill_from_trial
+    from spikemesh.models.new_run import create_requested_run
+    from spikemesh.models.request import make_request
 
     def log_warning(fit: TokenizerFit) -> None:
         if fit.warning is not None:
             logging.getLogger(__name__).warning("%s", fit.warning)
 
-    if name is not None:
-        check_run_name(name)
-    if seed is not None:
-        check_seed(seed)
     if guests is not None and guests < 1:
         raise ValueError(f"guests must be at least 1, got {guests}")
-    location = None if data is None else join_locations(data)
-    check_dataset_exists(location)
     check_dataset_exists(eval_data)
-    request = RunRequest(
-        name=name,
-        model=None if model is None else str(model),
-        tokenizer=_to_path(tokenizer),
-        init_from=init_from.path if isinstance(init_from, Run) else _to_path(init_from),
-        from_key=from_key,
-        data=location,
+    request = make_request(
+        data=data,
         column=column,
         accept_data=accept_data,
-        eval_data=None if eval_data is None else str(eval_data),
+        name=name,
+        model=model,
+        tokenizer=tokenizer,
+        init_from=init_from,
+        from_key=from_key,
+        like=like,
         preset=preset,
-        overrides=with_budget(overrides, None if tokens is None else parse_tokens(tokens)),
+        overrides=overrides,
         seed=seed,
+        tokens=tokens,
+        public=public,
+    )
+    request = replace(
+        request,
+        eval_data=None if eval_data is None else str(eval_data),
         buckets=normalize_bucket_urls(buckets),
         relay=None if relay is None else check_relay(relay),
-        public=public,
         is_open=open,
         apply_at=apply_at,
         guests=guests,
         link=link,
         monthly_gb=monthly_gb,
     )
-    if like is not None:
-        request = replace(fill_from_trial(request, _get_path(like)), public=bool(public))
     run_folder = RunFolder(Path(folder))
     create_requested_run(run_folder, request, on_notice=_log_if_warning, on_tokenizer=log_warning)
     return Run(run_folder, LANGUAGE_MODEL)
@@ -233,9 +223,8 @@ def train(
     require_extras("node", "train")
     from spikemesh.lm.train.data_parallel import dismiss, follow
     from spikemesh.lm.worker import connect_ranks
-    from spikemesh.models.new_run import RunRequest
-    from spikemesh.models.trials.alone import describe_result, prepare_trial, train_alone
-    from spikemesh.models.trials.options import fill_from_trial
+    from spikemesh.models.request import make_request
+    from spikemesh.models.trials.alone import collect_options, describe_result, prepare_trial, train_alone
 
     if guests is not None and not 1 <= guests <= MAX_REHEARSED_GUESTS:
         raise ValueError(f"guests must be from 1 to {MAX_REHEARSED_GUESTS}, got {guests}")
@@ -244,32 +233,22 @@ def train(
     if ranks is not None and ranks.rank:
         follow(ranks, Path(model) if model is not None and str(model).endswith(".py") else None)
         return Run(run_folder, LANGUAGE_MODEL)
-    if seed is not None:
-        check_seed(seed)
-    location = None if data is None else join_locations(data)
-    check_dataset_exists(location)
-    request = RunRequest(
-        name=None if name is None else check_run_name(name),
-        model=None if model is None else str(model),
-        tokenizer=_to_path(tokenizer),
-        init_from=None if init_from is None else _get_path(init_from),
-        from_key=from_key,
-        data=location,
+    request = make_request(
+        data=data,
         column=column,
         accept_data=accept_data,
+        name=name,
+        model=model,
+        tokenizer=tokenizer,
+        init_from=init_from,
+        from_key=from_key,
+        like=like,
         preset=preset,
-        overrides=with_budget(overrides, None if tokens is None else parse_tokens(tokens)),
+        overrides=overrides,
         seed=seed,
+        tokens=tokens,
     )
-    if like is not None:
-        request = fill_from_trial(request, _get_path(like))
-    arguments = {
-        "device": device,
-        "threads": threads,
-        "tensorboard": tensorboard and encode_path(Path(tensorboard)),
-        "wandb": wandb,
-    }
-    options = {option: value for option, value in arguments.items() if value is not None} | dict(options)
+    options = collect_options(device=device, threads=threads, tensorboard=tensorboard, wandb=wandb) | dict(options)
     report = on_progress or (lambda _: None)
     prepare_trial(run_folder, request, options, on_notice=_log_if_warning)
     result = train_alone(run_folder, options, ranks=ranks, on_notice=_log_if_warning, on_progress=report)
@@ -424,10 +403,6 @@ def join(
 def _log_if_warning(notice: Notice) -> None:
     if notice.level in ("warning", "error"):
         log_notice(notice)
-
-
-def _get_path(run: str | Path | Run) -> Path:
-    return run.path if isinstance(run, Run) else Path(run)
 
 
 def _to_path(path: str | Path | None) -> Path | None:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from spikemesh.errors import SpikemeshError, TicketError
@@ -19,7 +20,7 @@ from spikemesh.models.model_functions import LANGUAGE_MODEL
 from spikemesh.models.new_run import RunRequest, create_requested_run
 from spikemesh.models.trials.options import check_same_trial, save_trial
 from spikemesh.notices import Code, Notice
-from spikemesh.run.config.node_config import NodeConfig
+from spikemesh.run.config.node_config import NodeConfig, encode_path
 from spikemesh.run.folder import RunFolder
 from spikemesh.run.join import check_loggers, prepare_join
 from spikemesh.run.merged_weights import read_records
@@ -53,6 +54,15 @@ SWARM_CODES = frozenset(
 """The events that are about peers, or that the lines of progress replace."""
 
 
+def collect_options(
+    *, device: str | None, threads: int | None, tensorboard: str | Path | None, wandb: str | None
+) -> dict[str, object]:
+    """Return the given arguments as options of a node. One that is None keeps its saved value."""
+    log_folder = tensorboard and encode_path(Path(tensorboard))
+    options = {"device": device, "threads": threads, "tensorboard": log_folder, "wandb": wandb}
+    return {name: value for name, value in options.items() if value is not None}
+
+
 def prepare_trial(
     folder: RunFolder,
     request: RunRequest,
@@ -67,6 +77,7 @@ def prepare_trial(
         options: The options of its node, which are only checked here.
     """
     check_loggers(NodeConfig().with_options(options))
+    keep_freed_memory()  # For training, but it must come before the first tensor.
     if not folder.has_genesis:
         request = replace(request, public=False)
         create_requested_run(folder, request, progress=progress, on_notice=on_notice)
@@ -115,7 +126,6 @@ def train_alone(
 
     prepare = partial(prepare_training, ranks=ranks)
     plan = prepare_join(folder.path, None, {**options, "train": True}, prepare, model=LANGUAGE_MODEL)
-    keep_freed_memory()
     start_s = time.time()
     node = NodeThread(replace(plan, is_alone=True, may_rest=False), on_event)
     reported_part = 0
@@ -126,7 +136,7 @@ def train_alone(
                 node.wait(PROGRESS_PERIOD_S, None)
                 break
             stats = folder.read_statistics()
-            if stats is None or stats.time_s < start_s:
+            if stats is None or stats.time_s < start_s or stats.progress >= 1:  # The result follows at the end.
                 continue
             part = int(NUM_PROGRESS_LINES * stats.progress)
             if part > reported_part or stats.time_s - reported_s >= PROGRESS_LINE_PERIOD_S:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import typer
 
 from spikemesh.errors import CheckpointError
-from spikemesh.lm.presets import PRESET_NAMES
+from spikemesh.lm.presets import PRESET_NAMES, parse_overrides, with_budget
 from spikemesh.run.config import parsing
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.utils.addresses import check_relay
@@ -24,6 +25,19 @@ def check_threads(num_threads: int | None) -> int | None:
             f"expected 1 to {num_cores} (the number of CPU cores), or 0 to let torch decide, got {num_threads}"
         )
     return num_threads
+
+
+def check_run_name(name: str | None) -> str | None:
+    with usage_errors():
+        return None if name is None else parsing.check_run_name(name)
+
+
+def parse_preset_overrides(assignments: list[str] | None, tokens: str | None) -> Mapping[str, object]:
+    """Validate `--set` and `--tokens`, and return the values that replace a preset's."""
+    with usage_errors("--set"):
+        values = parse_overrides(assignments or ())
+    with usage_errors("--tokens"):
+        return with_budget(values, None if tokens is None else parsing.parse_tokens(tokens))
 
 
 def require_new_file(out: Path, *, force: bool) -> None:
@@ -121,6 +135,7 @@ FAMILY_OPTION = typer.Option(
     help="The model: hf:OWNER/NAME or a local folder of Hugging Face transformers, a Python file that defines a model "
     "family, or the name of an installed family. Default: spiking.",
 )
+RUN_NAME_OPTION = typer.Option(help="Display name of the run. Default: spikemesh.", callback=check_run_name)
 LIKE_OPTION = typer.Option(
     metavar="TRIAL",
     help="Take the model, the dataset, the settings and the seed of a folder from `spikemesh train`, but not its "

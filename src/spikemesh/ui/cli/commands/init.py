@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from spikemesh.errors import require_extras
-from spikemesh.lm.presets import DEFAULT_PRESET, PRESET_NAMES, Preset, format_preset, parse_overrides, with_budget
+from spikemesh.lm.presets import DEFAULT_PRESET, PRESET_NAMES, Preset, format_preset
 from spikemesh.run.config.link import DEFAULT_GUESTS
-from spikemesh.run.config.parsing import MAX_SEED, check_run_name, parse_tokens
+from spikemesh.run.config.parsing import MAX_SEED
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import (
@@ -31,10 +31,12 @@ from spikemesh.ui.cli.options import (
     MONTHLY_GB_OPTION,
     PRESET_HELP,
     RELAY_HELP,
+    RUN_NAME_OPTION,
     SET_OPTION,
     complete_preset,
     join_columns,
     parse_bucket_urls,
+    parse_preset_overrides,
     parse_relays,
 )
 from spikemesh.ui.cli.render.node import describe_ticket
@@ -74,7 +76,7 @@ def init(
     ] = None,
     column: Annotated[list[str] | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
     accept_data: Annotated[bool, ACCEPT_DATA_OPTION] = False,
-    name: Annotated[str | None, typer.Option(help="Display name of the run. Default: spikemesh.")] = None,
+    name: Annotated[str | None, RUN_NAME_OPTION] = None,
     model: Annotated[str | None, FAMILY_OPTION] = None,
     tokenizer: Annotated[
         Path | None,
@@ -183,10 +185,7 @@ def init(
       spikemesh init my-run --model my_model.py --from checkpoint.pt --tokenizer tokenizer.json
       spikemesh init --show nano > my-preset.toml
     """
-    with usage_errors("--set"):
-        set_values = parse_overrides(assignments or ())
-    with usage_errors("--tokens"):
-        overrides = with_budget(set_values, None if tokens is None else parse_tokens(tokens))
+    overrides = parse_preset_overrides(assignments, tokens)
     if show is not None:
         from spikemesh.models.new_run import choose_model
 
@@ -203,47 +202,44 @@ def init(
         return
     if folder is None:
         raise typer.BadParameter("expected the name of a new folder for the run", param_hint="FOLDER")
-    with usage_errors("--name"):
-        name = None if name is None else check_run_name(name)
     require_extras("node", "train")
     from spikemesh.diloco.attached_run import is_attached_source
     from spikemesh.lm.reference import losses_agree
-    from spikemesh.models.new_run import RunRequest, create_requested_run
-    from spikemesh.models.trials.options import fill_from_trial
+    from spikemesh.models.new_run import create_requested_run
+    from spikemesh.models.request import make_request
     from spikemesh.run.restore.points import get_run_folder
     from spikemesh.ui.cli.commands.site import print_gaps
     from spikemesh.ui.site.folder import SiteRequest, create_site, prepare_site
     from spikemesh.ui.site.packages import NO_PACKAGES
-    from spikemesh.utils.files.hub import check_dataset_exists, join_locations
+    from spikemesh.utils.files.hub import check_dataset_exists
 
-    location = join_locations(data) if data else None
-    check_dataset_exists(location)
-    check_dataset_exists(eval_data)
-    request = RunRequest(
+    request = make_request(
+        data=data or None,
+        column=join_columns(column),
+        accept_data=accept_data,
         name=name,
         model=model,
         tokenizer=tokenizer,
         init_from=source,
         from_key=from_key,
-        data=location,
-        column=join_columns(column),
-        accept_data=accept_data,
-        eval_data=eval_data,
+        like=like,
         preset=preset,
         overrides=overrides,
         seed=seed,
+        public=public,
+    )
+    check_dataset_exists(eval_data)
+    request = replace(
+        request,
+        eval_data=eval_data,
         buckets=parse_bucket_urls(bucket),
         relay=parse_relays(relay),
-        public=public,
         is_open=is_open,
         apply_at=apply_at,
         guests=guests,
         link=link,
         monthly_gb=monthly_gb,
     )
-    if like is not None:
-        # As with a new run, only --public makes it public, even if the trial has continued a public run.
-        request = replace(fill_from_trial(request, like), public=bool(public))
     if source is not None and is_attached_source(source):
         unused = ["data", "column", "preset", "assignments", "tokens", "eval_data"]
         refuse_options(context, unused, "does not apply to a run that is trained with `spikemesh.attach`")

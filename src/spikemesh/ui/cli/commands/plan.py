@@ -17,10 +17,9 @@ import typer
 
 from spikemesh.errors import require_extras
 from spikemesh.lm.plan.speedups import MEASURED_SPEEDUPS
-from spikemesh.lm.presets import DEFAULT_PRESET, Preset, parse_overrides, with_budget
+from spikemesh.lm.presets import DEFAULT_PRESET, Preset
 from spikemesh.run.config.link import DEFAULT_GUESTS
 from spikemesh.run.config.node_config import NodeConfig
-from spikemesh.run.config.parsing import parse_tokens
 from spikemesh.swarm.crdt.aggregates import GOSSIP_BYTES_PER_MONTH, MONTH_S
 from spikemesh.ui.cli.arguments import refuse_options, usage_errors
 from spikemesh.ui.cli.options import (
@@ -33,6 +32,7 @@ from spikemesh.ui.cli.options import (
     SET_OPTION,
     complete_preset,
     join_columns,
+    parse_preset_overrides,
 )
 from spikemesh.ui.cli.render.speedup import describe_waste, iter_speedup_rows
 from spikemesh.ui.cli.render.text import escape_name, format_model_options, print_json
@@ -162,10 +162,7 @@ def plan(
         preset = preset or DEFAULT_PRESET
     else:
         require_extras("train", what="planning for this model")
-    with usage_errors("--set"):
-        set_values = parse_overrides(assignments or ())
-    with usage_errors("--tokens"):
-        overrides = with_budget(set_values, None if tokens is None else parse_tokens(tokens))
+    overrides = parse_preset_overrides(assignments, tokens)
     with usage_errors():
         configs = choose_model(model, preset, overrides)
         refuse_unused_overrides(configs, overrides)

@@ -9,9 +9,9 @@ from typing import Annotated
 import typer
 
 from spikemesh.errors import require_extras
-from spikemesh.lm.presets import DEFAULT_PRESET, parse_overrides, with_budget
+from spikemesh.lm.presets import DEFAULT_PRESET
 from spikemesh.notices import Notice
-from spikemesh.run.config.parsing import MAX_REHEARSED_GUESTS, MAX_SEED, check_run_name, parse_tokens
+from spikemesh.run.config.parsing import MAX_REHEARSED_GUESTS, MAX_SEED
 from spikemesh.run.folder import RunFolder
 from spikemesh.ui.cli.arguments import usage_errors
 from spikemesh.ui.cli.options import (
@@ -21,11 +21,13 @@ from spikemesh.ui.cli.options import (
     FAMILY_OPTION,
     LIKE_OPTION,
     PRESET_HELP,
+    RUN_NAME_OPTION,
     SET_OPTION,
     check_threads,
     complete_device,
     complete_preset,
     join_columns,
+    parse_preset_overrides,
 )
 from spikemesh.ui.cli.ranks import follow_rank_0
 from spikemesh.ui.cli.render.text import escape_lines, print_line
@@ -49,7 +51,7 @@ def train(
     ] = None,
     column: Annotated[list[str] | None, typer.Option(help=f"{COLUMN_HELP} Default: text.")] = None,
     accept_data: Annotated[bool, ACCEPT_DATA_OPTION] = False,
-    name: Annotated[str | None, typer.Option(help="Display name of the run. Default: spikemesh.")] = None,
+    name: Annotated[str | None, RUN_NAME_OPTION] = None,
     model: Annotated[str | None, FAMILY_OPTION] = None,
     tokenizer: Annotated[
         Path | None, typer.Option(metavar="PATH", help="A tokenizer.json, for a model family of your own.")
@@ -68,7 +70,10 @@ def train(
         typer.Option(min=0, max=MAX_SEED, help="Seed for new weights, the order of the data and dropout. Default: 0."),
     ] = None,
     tokens: Annotated[
-        str | None, typer.Option(metavar="N", help="The tokens to train on, such as 10M. Default: the preset's.")
+        str | None,
+        typer.Option(
+            metavar="N", help="The tokens to train on, such as 10M. The last round is completed. Default: the preset's."
+        ),
     ] = None,
     guests: Annotated[
         int | None,
@@ -103,47 +108,30 @@ def train(
       spikemesh train runs/b --guests 8
       spikemesh init my-run --like runs/b --public --tokens 1B
     """
-    with usage_errors("--set"):
-        set_values = parse_overrides(assignments or ())
-    with usage_errors("--tokens"):
-        overrides = with_budget(set_values, None if tokens is None else parse_tokens(tokens))
-    with usage_errors("--name"):
-        name = None if name is None else check_run_name(name)
+    overrides = parse_preset_overrides(assignments, tokens)
     require_extras("node", "train")
     from spikemesh.lm.worker import connect_ranks
-    from spikemesh.models.new_run import RunRequest
-    from spikemesh.models.trials.alone import describe_result, prepare_trial, train_alone
-    from spikemesh.models.trials.options import fill_from_trial
-    from spikemesh.run.config.node_config import encode_path
-    from spikemesh.utils.files.hub import check_dataset_exists, join_locations
+    from spikemesh.models.request import make_request
+    from spikemesh.models.trials.alone import collect_options, describe_result, prepare_trial, train_alone
 
     ranks = connect_ranks()
     if ranks is not None and ranks.rank:
         return follow_rank_0(ranks, Path(model) if model is not None and model.endswith(".py") else None)
-    location = join_locations(data) if data else None
-    check_dataset_exists(location)
-    request = RunRequest(
+    request = make_request(
+        data=data or None,
+        column=join_columns(column),
+        accept_data=accept_data,
         name=name,
         model=model,
         tokenizer=tokenizer,
         init_from=source,
         from_key=from_key,
-        data=location,
-        column=join_columns(column),
-        accept_data=accept_data,
+        like=like,
         preset=preset,
         overrides=overrides,
         seed=seed,
     )
-    if like is not None:
-        request = fill_from_trial(request, like)
-    flags = {
-        "device": device,
-        "threads": threads,
-        "tensorboard": tensorboard and encode_path(tensorboard),
-        "wandb": wandb,
-    }
-    options = {option: value for option, value in flags.items() if value is not None}
+    options = collect_options(device=device, threads=threads, tensorboard=tensorboard, wandb=wandb)
     run = RunFolder(folder)
     treat_termination_as_interrupt()
     with show_progress() as progress, usage_errors():
