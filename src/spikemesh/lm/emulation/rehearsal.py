@@ -1,8 +1,7 @@
 """Measure what guests would be worth to a run, for `spikemesh train --guests`.
 
 An emulated swarm spends the run's budget from its initial weights. Its *speedup* is the time that one worker needs for
-the swarm's loss, over the swarm's time. A loss in the middle of training says little, because the learning rate has not
-decayed yet. That worker therefore trains whole runs of several lengths, between which the time is interpolated.
+the swarm's loss, over the swarm's time. `lone_worker` finds the former.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -11,19 +10,22 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Literal, NamedTuple
+
+import torch
 
 from spikemesh.diloco.outer.result import StepReport
 from spikemesh.diloco.outer.step import Floats
 from spikemesh.errors import DataError, SpikemeshError, UpdateWithheld
 from spikemesh.lm.data.documents import Text
 from spikemesh.lm.data.stream import Pieces
+from spikemesh.lm.emulation.lone_worker import LoneWorker, tune_lone_worker
 from spikemesh.lm.emulation.swarm import Stalled, Swarm, make_aggregators, make_guest, train_alone
 from spikemesh.lm.evaluator import open_eval_text
 from spikemesh.lm.family import Family
@@ -47,13 +49,6 @@ WEIGHT_COPIES = 3
 """Beside its trainer, an emulated guest holds its merged weights and the aggregates that are on their way to it."""
 
 
-class LoneTokens(NamedTuple):
-    """The tokens with which one worker reaches a loss. Outside of the measured lengths, this is a bound."""
-
-    num_tokens: float
-    relation: Literal["about", "at most", "at least"] = "about"
-
-
 @dataclass(frozen=True, kw_only=True)
 class Rehearsal:
     """The result of an emulated swarm.
@@ -61,30 +56,34 @@ class Rehearsal:
     Attributes:
         num_rounds: The rounds of each guest.
         bits_per_byte: The validation loss of its model.
-        time_tokens: The tokens that one worker could have trained while the swarm ran.
+        time_steps: The steps that one worker could have taken while the swarm ran.
+        step_tokens: The tokens of each step.
         used_share: The share of the guests' updates that the aggregator has used.
     """
 
     num_guests: int
     num_rounds: int
     bits_per_byte: float
-    time_tokens: float
+    time_steps: float
+    step_tokens: int
     used_share: float
-    lone: LoneTokens
+    lone: LoneWorker
 
     @property
     def speedup(self) -> float:
-        return self.lone.num_tokens / self.time_tokens
+        return self.lone.steps.num_steps / self.time_steps
 
     def describe(self) -> list[str]:
         """Return lines for the user, the most important last."""
         guests = format_count(self.num_guests, "guest")
-        relation = self.lone.relation
-        lone_tokens = format_tokens(round(self.lone.num_tokens))
+        relation = self.lone.steps.relation
+        lone_tokens = format_tokens(round(self.lone.steps.num_steps * self.step_tokens))
+        tried_rates = ", ".join(f"{rate:g}" for rate in self.lone.tried_rates)
         lines = [
             f"{guests} reached {self.bits_per_byte:.4f} bpb in {format_count(self.num_rounds, 'round')}, "
             f"and {100 * self.used_share:.0f} % of their updates were used",
-            f"with these settings, one worker needs {relation} {lone_tokens} tokens for that",
+            f"one worker needs {relation} {lone_tokens} tokens for that, at the rate {self.lone.learning_rate:g}",
+            f"it has tried the learning rates {tried_rates}, but no other batch size, optimizer or schedule",
         ]
         if self.num_rounds < (needed := count_needed_rounds(self.num_guests)):
             lines.append(f"guests are worth more with a budget that lasts {needed} rounds or longer")
@@ -171,6 +170,8 @@ def rehearse(folder: RunFolder, num_guests: int, progress: Progress = SILENT) ->
     preset = preset._replace(train=apply_settings(preset.train, roster.settings))
     family = preset.family
     train = preset.train
+    if config.threads:
+        torch.set_num_threads(min(config.threads, os.cpu_count() or 1))
     plan = plan_training(family, train, device="cpu", precision=config.precision, micro_batch=config.micro_batch)
     guest_bytes = estimate_training_bytes(family, train, plan) + WEIGHT_COPIES * 4 * family.num_parameters
     require_memory((num_guests + 1) * guest_bytes, f"a rehearsal with {format_count(num_guests, 'guest')}")
@@ -208,42 +209,26 @@ def rehearse(folder: RunFolder, num_guests: int, progress: Progress = SILENT) ->
             raise SpikemeshError(f"the rehearsal has failed, because {error}.", hint=hint) from error
         swarm_loss = score(swarm.theta, SILENT)
 
-        def measure_alone(num_tokens: int) -> float:
-            progress.begin("training one worker for comparison", num_tokens, "tokens")
-            shorter = preset._replace(train=train.replace(budget_tokens=num_tokens, swarm_beta1=0.0))
-            return score(train_alone(replace(task, preset=shorter)), SILENT)
-
         step_tokens = train.batch_size * train.seq_len
-        lone = find_lone_tokens(measure_alone, swarm_loss, train.budget_tokens // step_tokens, step_tokens)
+
+        def measure_alone(learning_rate: float, num_steps: int) -> float:
+            num_tokens = num_steps * step_tokens
+            progress.begin(f"training one worker at a learning rate of {learning_rate:g}", num_tokens, "tokens")
+            try:
+                alone = train.replace(learning_rate=learning_rate, budget_tokens=num_tokens, swarm_beta1=0.0)
+            except ValueError:  # No run can have so high a rate.
+                return math.nan
+            return score(train_alone(replace(task, preset=preset._replace(train=alone))), SILENT)
+
+        lone = tune_lone_worker(measure_alone, swarm_loss, train.learning_rate, train.num_steps)
 
     fates = [outcome.fate for outcome in swarm.outcomes if outcome.fate != Rejection.FINISHED]
     return Rehearsal(
         num_guests=num_guests,
         num_rounds=round(swarm.end_time / train.inner_steps),
         bits_per_byte=nats_to_bits(swarm_loss),
-        time_tokens=swarm.end_time * step_tokens,
+        time_steps=swarm.end_time,
+        step_tokens=step_tokens,
         used_share=fates.count("used") / len(fates),
         lone=lone,
     )
-
-
-def find_lone_tokens(measure: Callable[[int], float], loss: float, budget_steps: int, step_tokens: int) -> LoneTokens:
-    """Find the length of a run that ends with `loss`, between one step and twice the budget.
-
-    Args:
-        measure: Returns the final loss of a run with that many tokens.
-    """
-    num_steps = max(1, budget_steps // 2)
-    current_loss = measure(num_steps * step_tokens)
-    is_too_short = current_loss > loss
-    while True:
-        next_steps = 2 * num_steps if is_too_short else num_steps // 2
-        if not 1 <= next_steps <= 2 * budget_steps:
-            return LoneTokens(num_steps * step_tokens, "at least" if is_too_short else "at most")
-        next_loss = measure(next_steps * step_tokens)
-        if (next_loss > loss) != is_too_short:
-            # Over such a short range, the loss is about linear in the logarithm of the tokens.
-            share = (current_loss - loss) / (current_loss - next_loss)
-            return LoneTokens(step_tokens * num_steps * math.pow(next_steps / num_steps, share))
-        num_steps = next_steps
-        current_loss = next_loss
