@@ -124,6 +124,7 @@ class Learner:
     Attributes:
         round_steps: The number of steps in the current round.
         round_tokens: The number of tokens in the current round.
+        checks_loss: Whether the self-check measures an update's loss, if the model has held-out data.
         drift_correction: Set this to apply the rules for workers with different data.
         is_finishing: Set this to make the current round the last.
         has_evaluation_failed: Whether the latest measurement of a loss has raised an exception.
@@ -145,6 +146,7 @@ class Learner:
         self.round_length = round_length
         self.mirror = mirror
         self.can_evaluate = can_evaluate
+        self.checks_loss = True
         self.saves_state = saves_state
         self.drift_correction: DriftCorrection | None = None
         self.loss_requests = LossRequests(self.measure_loss)
@@ -291,7 +293,7 @@ class Learner:
         )
 
     def _check_and_record(self, result: RoundResult, snapshot: RoundSnapshot) -> RoundResult:
-        if self.can_evaluate and result.is_merged_directly:
+        if self.can_evaluate and self.checks_loss and result.is_merged_directly:
             result = replace(result, loss_change=self.outer.check_loss(result, self.evaluate))
         if self.drift_correction is not None:
             result = self.drift_correction.record_update(result)

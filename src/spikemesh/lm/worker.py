@@ -256,6 +256,7 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
     restart_hint = ""
     if session.is_alone:
         policy = LoneRounds(session.node)
+        trainer.learner.checks_loss = False  # That protects other workers, and takes two passes per round.
         restart_hint = f"Run `spikemesh train {quote_path(session.folder.path)}` to continue."
     elif genesis.is_public:
         from spikemesh.lm.public import make_policy  # A private run does without `spikemesh.public`.

@@ -204,6 +204,8 @@ async def open_node(
                 is_training=False,  # Peers would otherwise count it as a worker while it downloads.
                 events=events,
             )
+            if node.scorer is not None:
+                node.scorer.is_alone = is_alone
             transport.is_member = node.peers.is_member
             transport.is_established = node.peers.is_established
             _add_buckets(node, config.bucket, buckets)

@@ -11,6 +11,7 @@ import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 from urllib.request import urlopen
 
 import pytest
@@ -21,7 +22,9 @@ import spikemesh
 from spikemesh.errors import SpikemeshError, TicketError
 from spikemesh.lm.presets import load_preset
 from spikemesh.run.folder import RunFolder
+from spikemesh.run.merged_weights import read_records
 from spikemesh.run.monitor.curves.points import VALIDATION_LOSS, read_curves
+from spikemesh.swarm.roles.scorer import Scorer
 from spikemesh.swarm.transport.p2p import P2PTransport
 from testbed.hang import HANG_S
 from tests.ui.cli.conftest import Run, default_signals, run, text
@@ -37,8 +40,8 @@ TOKENS = 8 * ROUND_TOKENS
 
 @pytest.fixture(scope="module", autouse=True)
 def no_transport() -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.delattr(P2PTransport, "open")
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.delattr(P2PTransport, "open")
         yield
 
 
@@ -59,6 +62,15 @@ def test_final_loss_is_that_of_the_final_model(trial: spikemesh.Run) -> None:
     loss = pytest.approx(spikemesh.evaluate(trial.path).bits_per_byte, abs=1e-3)
     assert get_result(trial) == (TOKENS, stats.digest, loss)
     assert not RunFolder(trial.path).is_running
+
+
+def test_trial_spends_little_on_measuring(trial: spikemesh.Run) -> None:
+    with patch.object(Scorer, "wait_for_final_point", autospec=True) as wait:
+        spikemesh.train(trial.path)
+    (scorer,) = wait.call_args.args
+    records = read_records(trial.path)
+    loss_changes = {record.body.loss_change for record in records.iter_newest(len(records))}
+    assert (scorer.is_alone, loss_changes) == (True, {None})
 
 
 def test_seed_decides_the_result(trial: spikemesh.Run, tmp_path: Path) -> None:
@@ -224,6 +236,7 @@ def test_rehearsal_trains_guests_and_leaves_the_trial_alone(trial: spikemesh.Run
     (speedup,) = map(float, re.findall(r"worth [a-z ]+ ([\d.]+) workers", out))
     untrained = spikemesh.evaluate(spikemesh.create(tmp_path / "untrained", like=trial).path).bits_per_byte
     assert loss < untrained - 0.1 and 0 < speedup < 4
+    assert re.search(r"tried the learning rates .*0\.07, 0\.14", out) and "100 %)" not in out
 
 
 def test_like_keeps_the_preset_that_the_trial_had(run: Run, tmp_path: Path, text: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from typing import Any
@@ -135,6 +135,19 @@ async def test_points_follow_the_budget_and_do_not_add_many_manifests(mesh: Mesh
     await wait_for_last_point(mesh)
     assert list_tokens(sealer) == [*range(3, 3 * POINTS_PER_BUDGET + 1, 3)]
     assert len(manifests) <= 2 + 3 * POINTS_PER_BUDGET / MIN_INTERVAL_S
+
+
+@pytest.mark.parametrize(("point_tokens", "expected"), [(1, range(1, 13)), (2, range(2, 13, 2)), (100, [3, 6, 9, 12])])
+async def test_a_lone_node_scores_a_short_run_less_often(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch, point_tokens: int, expected: Iterable[int]
+) -> None:
+    monkeypatch.setattr(scorer, "LONE_POINT_TOKENS", point_tokens)
+    sealer = await mesh.join(0, score=score)
+    assert sealer.scorer is not None
+    sealer.scorer.is_alone = True
+    await train(mesh, 0, BUDGET)
+    await wait_for_last_point(mesh)
+    assert list_tokens(sealer) == [*expected]
 
 
 @pytest.mark.parametrize(("genesis", "expected"), [(make_genesis(10**9), [2]), (GENESIS, [])])

@@ -36,6 +36,8 @@ MODEL_PERIOD_S = 10.0
 
 MAX_CPU_FRACTION = 0.01
 """The member list and the model sample are each saved less often if they would exceed this share of one core."""
+LONE_CPU_FRACTION = 0.002
+"""The same for a node without a network, whose whole run waits for that core."""
 
 
 class Recorder:
@@ -46,6 +48,7 @@ class Recorder:
         self._folder = folder
         self._node = session.node
         self._model = session.model
+        self._cpu_fraction = LONE_CPU_FRACTION if session.is_alone else MAX_CPU_FRACTION
         self._get_statistics = partial(session.statistics, worker)
         self._metrics_log = MetricsLogWriter(folder)
         self._agreement = AgreementTracker(session.node)
@@ -60,9 +63,9 @@ class Recorder:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(_time_in_thread(self._curves.open_loggers))
-                group.create_task(_repeat(self._refresh_member_list, MEMBERS_PERIOD_S))
+                group.create_task(_repeat(self._refresh_member_list, MEMBERS_PERIOD_S, self._cpu_fraction))
                 if self._node.ledger.num_coordinates <= model_sample.MAX_PARAMETERS:
-                    group.create_task(_repeat(self._refresh_model_sample, MODEL_PERIOD_S))
+                    group.create_task(_repeat(self._refresh_model_sample, MODEL_PERIOD_S, self._cpu_fraction))
                 while True:
                     self._save_statistics()
                     await asyncio.sleep(SAMPLE_PERIOD_S)
@@ -130,11 +133,11 @@ class Recorder:
             self._node.events.emit(Notice.failure(Code.RECORDING_FAILED, f"save {what}", error, level=level))
 
 
-async def _repeat(task: Callable[[], Awaitable[float]], min_period_s: float) -> None:
+async def _repeat(task: Callable[[], Awaitable[float]], min_period_s: float, cpu_fraction: float) -> None:
     """Run `task` forever, starting after one period. It returns the CPU seconds that it has used."""
     cpu_s = 0.0
     while True:
-        await asyncio.sleep(max(min_period_s, cpu_s / MAX_CPU_FRACTION))
+        await asyncio.sleep(max(min_period_s, cpu_s / cpu_fraction))
         cpu_s = await task()
 
 

@@ -34,6 +34,13 @@ POINTS_PER_BUDGET = 32
 MAX_PERIOD_S = 3600.0
 """A point is due after each such fraction of the budget, and after this time if the model has been trained since."""
 
+MIN_POINTS_PER_BUDGET = 4
+LONE_POINT_TOKENS = 2_000_000
+"""A node without a network has only one point per this many tokens, but at least that many points.
+
+Its trainer is the only one, so scoring delays the whole run. A point costs as much as training on about 8,000 tokens.
+"""
+
 WATCH_RATIO = 1.5
 """In a public run, a point is also due whenever the tokens since the last cause for concern have grown by this factor.
 
@@ -95,6 +102,7 @@ class Scorer:
 
     Attributes:
         score: An `Extension` that has a faster function may replace this before the node runs.
+        is_alone: Set this if the node has no network. It then scores a short run less often.
     """
 
     def __init__(self, context: NodeContext, sealer: Sealer, score: Score) -> None:
@@ -102,6 +110,7 @@ class Scorer:
         self._ledger = context.ledger
         self._sealer = sealer
         self.score = score
+        self.is_alone = False
         self._scored_tokens = 0
         self._scored_at_s = context.clock.monotonic_s()  # When this node first saw the point with those tokens.
         self._last_cpu_s = 0.0
@@ -174,7 +183,10 @@ class Scorer:
                 return True
         if records.is_budget_spent or now_s - self._scored_at_s >= compute_period_s(self._ledger.num_coordinates):
             return True
-        return POINTS_PER_BUDGET * num_tokens // budget > POINTS_PER_BUDGET * scored_tokens // budget
+        num_points = POINTS_PER_BUDGET
+        if self.is_alone:
+            num_points = min(num_points, max(MIN_POINTS_PER_BUDGET, budget // LONE_POINT_TOKENS))
+        return num_points * num_tokens // budget > num_points * scored_tokens // budget
 
     def _score_and_time(self, weights: Vector, progress: Progress) -> float:
         # The elapsed time would also count the waits of a busy machine, and leave a short run with hardly any points.
