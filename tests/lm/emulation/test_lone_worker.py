@@ -32,8 +32,8 @@ def test_good_rate_is_confirmed_by_two_short_runs() -> None:
         runs.append((rate, num_steps))
         return measure(rate, num_steps)
 
-    found = tune_lone_worker(record, measure(BEST_RATE, 30), BEST_RATE, 100)
-    assert runs == [(0.01, 50), (0.01, 25), (0.02, 25), (0.005, 25)]
+    found = tune_lone_worker(record, measure(BEST_RATE, 30), BEST_RATE, 102)
+    assert runs == [(0.01, 51), (0.01, 25), (0.02, 25), (0.005, 25)]
     assert found.tried_rates == [0.005, 0.01, 0.02]
 
 

@@ -62,10 +62,11 @@ def tune_lone_worker(
             if measure_once(factor * best_rate, num_steps) >= measure_once(best_rate, num_steps):
                 break
             best_rate *= factor
-    tuned = find_lone_steps(partial(measure_once, best_rate), loss, num_steps, max_steps)
-    if tuned.num_steps > untuned.num_steps:  # That rate is better only in a run that is too short.
-        return LoneWorker(untuned, learning_rate, sorted(tried_rates))
-    return LoneWorker(tuned, best_rate, sorted(tried_rates))
+    if best_rate != learning_rate:
+        tuned = find_lone_steps(partial(measure_once, best_rate), loss, num_steps, max_steps)
+        if tuned.num_steps <= untuned.num_steps:  # Otherwise that rate is better only in a run that is too short.
+            return LoneWorker(tuned, best_rate, sorted(tried_rates))
+    return LoneWorker(untuned, learning_rate, sorted(tried_rates))
 
 
 def find_lone_steps(measure: Callable[[int], float], loss: float, num_steps: int, max_steps: int) -> LoneSteps:

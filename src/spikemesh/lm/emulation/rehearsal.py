@@ -58,6 +58,7 @@ class Rehearsal:
         bits_per_byte: The validation loss of its model.
         time_steps: The steps that one worker could have taken while the swarm ran.
         step_tokens: The tokens of each step.
+        round_tokens: The tokens of all guests in one round.
         used_share: The share of the guests' updates that the aggregator has used.
     """
 
@@ -66,6 +67,7 @@ class Rehearsal:
     bits_per_byte: float
     time_steps: float
     step_tokens: int
+    round_tokens: int
     used_share: float
     lone: LoneWorker
 
@@ -86,7 +88,8 @@ class Rehearsal:
             f"it has tried the learning rates {tried_rates}, but no other batch size, optimizer or schedule",
         ]
         if self.num_rounds < (needed := count_needed_rounds(self.num_guests)):
-            lines.append(f"guests are worth more with a budget that lasts {needed} rounds or longer")
+            budget = format_tokens(needed * self.round_tokens)
+            lines.append(f"guests are worth more in a run of at least {needed} rounds, which is {budget} tokens")
         return [*lines, f"{guests}: worth {relation} {self.speedup:.1f} workers"]
 
 
@@ -199,7 +202,9 @@ def rehearse(folder: RunFolder, num_guests: int, progress: Progress = SILENT) ->
         draw_sequences = partial(eval_text.draw_sequences, family.tokenizer)
         model = build_screening_model(preset, draw_sequences, num_fragments=num_fragments)
         aggregators = make_aggregators(task, model, 1, num_fragments)
-        progress.begin(f"training with {format_count(num_guests, 'guest')}", train.budget_tokens, "tokens")
+        round_tokens = num_guests * train.round_tokens
+        swarm_tokens = round_tokens * math.ceil(train.budget_tokens / round_tokens)
+        progress.begin(f"training with {format_count(num_guests, 'guest')}", swarm_tokens, "tokens")
         guests = [make_guest(task, index, aggregators[0], num_guests) for index in range(num_guests)]
         swarm = Swarm(task.theta0, guests, aggregators, latency=MEASURED_DELAY * train.inner_steps)
         try:
@@ -229,6 +234,7 @@ def rehearse(folder: RunFolder, num_guests: int, progress: Progress = SILENT) ->
         bits_per_byte=nats_to_bits(swarm_loss),
         time_steps=swarm.end_time,
         step_tokens=step_tokens,
+        round_tokens=round_tokens,
         used_share=fates.count("used") / len(fates),
         lone=lone,
     )
