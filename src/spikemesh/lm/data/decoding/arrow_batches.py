@@ -1,7 +1,7 @@
 """Count what the compressed batches of an Arrow stream will cost, before pyarrow decodes them.
 
 pyarrow allocates whatever size a compressed buffer claims. Each message of a stream is a FlatBuffer, followed by a body
-with the buffers. See https://arrow.apache.org/docs/format/Columnar.html#encapsulated-message-format.
+with the buffers. See https://github.com/apache/arrow/blob/main/format/Message.fbs.
 """
 
 from __future__ import annotations
