@@ -290,6 +290,10 @@ def _convert_scalar(scalar: Any, limit: DecodingLimit, *, is_nested: bool = Fals
     limit.spend(OBJECT_COST)
     if not scalar.is_valid:
         return None
+    if isinstance(scalar, pa.StringScalar):  # It is counted first, because a `str` can take four times its size.
+        buffer = scalar.as_buffer()
+        limit.spend(buffer.size)
+        return str(buffer, "utf-8")
     if isinstance(scalar, pa.StructScalar):
         fields = {name: _convert_scalar(item, limit, is_nested=True) for name, item in scalar.items()}
         return {name: value for name, value in fields.items() if value is not None or not is_nested}
@@ -305,10 +309,8 @@ def _convert_scalar(scalar: Any, limit: DecodingLimit, *, is_nested: bool = Fals
     if isinstance(scalar, (pa.DictionaryScalar, pa.RunEndEncodedScalar, pa.UnionScalar, pa.ExtensionScalar)):
         return _convert_scalar(scalar.value, limit, is_nested=is_nested)
 
-    if isinstance(scalar, pa.BinaryScalar):  # That includes strings, which can take four times their size in Python.
-        limit.check(scalar.as_buffer().size)
     value = scalar.as_py()
-    if isinstance(value, str | bytes):
+    if isinstance(value, bytes):
         limit.spend(len(value))
     if isinstance(value, bytes) and b"\0" not in value:  # Packed numbers can be valid UTF-8, but have zeros.
         with suppress(UnicodeDecodeError):
