@@ -226,6 +226,14 @@ def test_shards_of_pytorch_files(folder: Path) -> None:
     assert checkpoint.ignored == {"2.bin: epoch": "not a tensor"}
 
 
+@pytest.mark.parametrize("mark", [b"", b"\xef\xbb\xbf"])
+def test_invalid_byte_in_a_shard_index_is_reported_with_its_line(folder: Path, mark: bytes) -> None:
+    write_safetensors(folder / "1.safetensors", {"w": f32(1)})
+    (folder / "model.safetensors.index.json").write_bytes(mark + b'{"weight_map":\n{"w\xe9": "1.safetensors"}}')
+    with pytest.raises(InvalidData, match="line 2"):
+        open_checkpoint(folder)
+
+
 def test_only_weight_file_in_a_folder_can_have_any_name(folder: Path) -> None:
     write_safetensors(folder / "adapter.safetensors", TENSORS)
     assert read_all(folder) == dict(sorted(TENSORS.items()))

@@ -29,7 +29,7 @@ from spikemesh.checkpoint.io.torch_file import open_legacy_torch, open_torch
 from spikemesh.errors import CheckpointError, InvalidData
 from spikemesh.utils.files.hub import is_repo_id, resolve_model_path
 from spikemesh.utils.files.os_errors import os_errors
-from spikemesh.utils.files.text import to_utf8
+from spikemesh.utils.files.text import decode_text
 from spikemesh.utils.system.paths import is_portable_name
 from spikemesh.utils.units import quote_path
 
@@ -186,10 +186,10 @@ def _open_shards(index_path: Path) -> Checkpoint:
     if stamp.size > MAX_INDEX_BYTES:
         raise InvalidData(f"{index_path}: expected an index of at most {MAX_INDEX_BYTES >> 20} MB.")
     with os_errors("reading", index_path):
-        text = to_utf8(index_path.read_bytes())
+        data = index_path.read_bytes()
     try:
-        weight_map = msgspec.json.decode(text, type=ShardIndex).weight_map
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        weight_map = msgspec.json.decode(decode_text(data), type=ShardIndex).weight_map
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidData(f"{index_path} is not a valid shard index ({error!s:.200}).") from error
     shards: dict[str, Checkpoint] = {}
     with ExitStack() as stack:

@@ -29,9 +29,3 @@ def decode_text(data: bytes) -> str:
     except UnicodeDecodeError as error:
         line = error.object[: error.start].decode(error.encoding).count("\n") + 1
         raise ValueError(f"line {line} is not {error.encoding.upper()}; save the file as UTF-8 in an editor") from None
-
-
-def to_utf8(data: bytes) -> bytes:
-    """Convert a file that starts with a byte order mark to UTF-8 without one. Return any other file unchanged."""
-    encoding = find_bom_encoding(data)
-    return data if encoding is None else data.decode(encoding, errors="replace").encode()
