@@ -12,6 +12,7 @@ import pytest
 import spikemesh
 from spikemesh.lm.plan.default_round import FLOOR_S
 from spikemesh.lm.plan.planner import RunPlan, Scenario, plan_run
+from spikemesh.lm.plan.speedups import MIN_ROUNDS
 from spikemesh.lm.presets import load_preset
 from spikemesh.public.aggregator.traffic import MIN_SLOTS, SERVED_COPIES, AggregatorTraffic
 from spikemesh.public.signs import Selection
@@ -78,6 +79,13 @@ def test_rounds_leave_a_slow_aggregator_its_time() -> None:
 def test_a_tiny_model_has_short_rounds_only_in_a_short_run() -> None:
     assert plan("tiny", 50).timing.round_s == FLOOR_S
     assert plan("tiny", 50, tokens=10**6).timing.round_s == MIN_ROUND_S
+
+
+@pytest.mark.parametrize("tokens", [2 * 10**9, 3 * 10**9, 5 * 10**9])
+def test_rounds_below_the_floor_are_short_enough_for_the_budget(tokens: int) -> None:
+    timing = plan("tiny", 8, tokens=tokens).timing
+    assert MIN_ROUND_S < timing.round_s < FLOOR_S
+    assert timing.duration_s / timing.round_s >= MIN_ROUNDS
 
 
 @pytest.mark.parametrize("round_s", [30, 300, 600, 3000])

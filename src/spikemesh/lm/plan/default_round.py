@@ -60,7 +60,7 @@ def list_min_rounds_s(preset: Preset, link: Link, num_guests: int) -> dict[str, 
 
     # A trial that is over within hours uses up nobody's monthly traffic, and would have too few rounds with the floor.
     duration_s = preset.train.budget_tokens / (num_guests * tokens_per_s)
-    floor_s = min(FLOOR_S, duration_s / MIN_ROUNDS)
+    floor_s = min(FLOOR_S, math.floor(duration_s / MIN_ROUNDS))
     min_rounds_s["floor"] = max(MIN_ROUND_S, MIN_FRAGMENT_S * count_fragments(preset), floor_s)
     return min_rounds_s
 
