@@ -46,7 +46,7 @@ def test_any_text_is_read_or_refused(text: str) -> None:
             assert config.with_options({}) == config
 
 
-@pytest.mark.parametrize("text", ["", ".", "1,2,3", "1 2", "4k", "10²", "nan", "1e", "0x10", "1.5"])
+@pytest.mark.parametrize("text", ["", ".", "1,2,3", "1 2", "4k", "10²", "nan", "1e", "1e999", "0x10", "1.5"])
 def test_doubtful_whole_number_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="number"):
         read_value("seq_len", text, int)

@@ -12,6 +12,7 @@ use for two different values is refused with a `ValueError`. Values from peers a
 
 from __future__ import annotations
 
+import math
 import re
 import reprlib
 import unicodedata
@@ -104,7 +105,9 @@ def parse_number(text: str, unit: Unit = PLAIN) -> Decimal:
         if mantissa is not None and any(map(str.isdigit, digits)):
             whole, fraction = (re.sub("[^0-9]", "", mantissa[part] or "") for part in ("whole", "fraction"))
             value = Decimal(f"{sign}0{whole}.{fraction}0{number['exponent'] or ''}")
-            return value * Decimal(unit.factors[number["suffix"]])
+            value *= Decimal(unit.factors[number["suffix"]])
+            if math.isfinite(value):  # As a float, 1e999 would be infinite.
+                return value
     raise ValueError(f"expected a number such as {unit.examples}")
 
 

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
+import typer
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -121,8 +122,10 @@ def is_invalid(kind: Any, text: str) -> bool:
     if not kind.name.startswith(("int", "float")):
         return False
     try:
-        value = (int if kind.name.startswith("int") else float)(text)
+        value = float(text)
     except ValueError:
+        return True
+    if kind.name.startswith("int") and not value.is_integer():  # People type 1e9 for a whole number.
         return True
     low = getattr(kind, "min", None)
     high = getattr(kind, "max", None)
@@ -181,6 +184,16 @@ def test_strategies_cover_all_parameter_types() -> None:
     assert len(SUBCOMMANDS) >= 20 and kinds == PARAMETER_TYPES
     names = {parameter.name for subcommand in SUBCOMMANDS.values() for parameter in subcommand.params}
     assert VALID_VALUES.keys() <= names
+
+
+@pytest.mark.parametrize("text", NUMBERS)
+def test_every_option_refuses_an_invalid_number(text: str) -> None:
+    """The generated command lines meet only a few of these pairs."""
+    for subcommand in SUBCOMMANDS.values():
+        for parameter in subcommand.params:
+            if is_invalid(parameter.type, text):
+                with pytest.raises(typer.BadParameter):
+                    parameter.type.convert(text, parameter, None)
 
 
 # The working directory
