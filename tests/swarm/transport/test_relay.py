@@ -122,6 +122,7 @@ async def test_relay_that_refuses_gets_nothing_and_stalls_no_other(world, monkey
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("run_coroutine")  # In virtual time, a probe could time out while a real server answers.
 async def test_relay_is_used_again_when_it_returns_or_if_all_seem_down(monkeypatch):
     monkeypatch.setattr("spikemesh.swarm.transport.relay_health.MAX_WAIT_S", HANG_S)
     with serve_dataset() as first, serve_dataset() as second:
