@@ -310,7 +310,8 @@ def test_report_says_why_its_guest_does_not_train(monkeypatch: pytest.MonkeyPatc
     channel = Mock()
     with pytest.raises(SpikemeshError, match=busy.text):
         bench_public._train([node, node], Mock(), "cpu", channel)
-    assert busy.text in channel.begin.call_args.args[0], "the user is told while waiting"
+    progress_text = channel.begin.call_args.args[0]
+    assert busy.text in progress_text
 
 
 def test_report_does_not_say_whose_machine_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
