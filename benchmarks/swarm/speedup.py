@@ -9,7 +9,10 @@ guests of `sparse-1b` (`public_run --part delay`). The parts are:
     spiking              1, 4 and 32 guests for 240 rounds on the books, with 0.2 M parameters (an hour)
     spiking.seeds        the 32 guests of `spiking` and their lone worker with three seeds (an hour per seed)
     spiking.crowd        128 guests for 120 rounds (an hour)
-    long_rounds          1 and 16 guests of `spiking` in 60 rounds of 64 steps, against AdamW and Muon (an hour)
+    long_rounds          1 and 16 guests of `spiking` in 60 rounds of 64 batches, against AdamW and Muon (an hour)
+    extremes             a tiny model with 1,000 batches per round, and with 200 guests (20 minutes)
+    large                8 guests with Muon and a transformer of 1.1 M parameters, in 76 rounds of 64 (two hours)
+    gpu                  32 guests with Muon and a transformer of 1.85 M parameters, in 160 rounds (needs a card)
     transformer          the same as `spiking` with a transformer (45 minutes)
     small_cards          4 guests of the transformer for 60 rounds, of whom none, all or half use Adafactor (5 minutes)
     SETUP.peers          the largest swarm against a lone worker with Muon, and a data-parallel cluster
@@ -25,6 +28,7 @@ on different parts. With --commit, the plot benchmarks/results/speedup.svg is dr
 from __future__ import annotations
 
 import argparse
+import math
 import statistics
 import sys
 from collections.abc import Callable
@@ -32,13 +36,24 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import torch
+
 from benchmarks.common.cache import add_rerun_option
 from benchmarks.common.report import RESULTS, Report, run_parts
 from benchmarks.swarm.speedup_parts.plot import plot_speedups
 from benchmarks.swarm.speedup_parts.processes import measure_processes
-from benchmarks.swarm.speedup_parts.reference import LoneCurve, Setting, find_segment, interpolate_between
+from benchmarks.swarm.speedup_parts.reference import (
+    MAX_SEARCHED_TOKENS,
+    LoneCurve,
+    Setting,
+    find_segment,
+    interpolate_between,
+)
 from benchmarks.swarm.speedup_parts.runs import Lab, Overrides, Result, Setup, SwarmRun
 from benchmarks.swarm.speedup_parts.setups import (
+    EXTREMES,
+    GPU,
+    LARGE,
     LONG_ROUNDS,
     MUON,
     SHORT,
@@ -57,10 +72,12 @@ WHOLE_MODEL_DELAY = 1.0
 
 SEEDS = (1, 2, 3)
 
-TARGETS = {("spiking", "guests32"): 15.0, ("short", "guests64"): 6.0}
+TARGETS = {("spiking", "guests32"): 15.0, ("short", "guests64"): 6.0, ("gpu", "guests32"): 12.0}
 """The speedups that some swarms should reach, by their setup and name."""
 LONG_ROUNDS_TARGETS = {1: 0.95, 16: 8.0}
 """The same for the part `long_rounds`, by the number of guests."""
+MIN_RATE_TOLERANCE = 0.7
+"""The share of its best speedup that a swarm should keep at half and at twice the lone worker's learning rate."""
 MIN_ADAFACTOR_PERCENT = 85.0
 """The share of the speedup that guests should keep with Adafactor."""
 
@@ -71,8 +88,14 @@ def make_lone_curve(
     def measure(num_tokens: int, overrides: Overrides) -> float:
         return lab.measure_alone(setup, num_tokens, {**optimizer, **overrides})["loss"]
 
-    # The transformer's loss rose with a higher rate, even in larger batches.
-    return LoneCurve(measure, setup.load_preset().train, first_tokens, first_setting, raises_lr=setup.shape is None)
+    return LoneCurve(
+        measure,
+        setup.load_preset().train,
+        first_tokens,
+        first_setting,
+        raises_lr=setup.shape != TRANSFORMER.shape,  # Its loss rose with a higher rate, even in larger batches.
+        max_searched_tokens=MAX_SEARCHED_TOKENS if lab.device == "cpu" else math.inf,
+    )
 
 
 def make_adamw_curve(lab: Lab, setup: Setup) -> LoneCurve:
@@ -90,7 +113,7 @@ def compute_speedup(result: Result, curve: LoneCurve) -> float:
     return curve.find_tokens(result["loss"]) / result["time_tokens"]
 
 
-def report_swarm(report: Report, lab: Lab, run: SwarmRun, curve: LoneCurve) -> float:
+def report_swarm(report: Report, lab: Lab, run: SwarmRun, curve: LoneCurve, optimizer: str = "AdamW") -> float:
     """Report a swarm's loss, its speedup and the share of its updates that were used. Return the speedup."""
     report.begin(run.name)
     result = lab.measure_swarm(run)
@@ -98,7 +121,7 @@ def report_swarm(report: Report, lab: Lab, run: SwarmRun, curve: LoneCurve) -> f
     report.record(f"{run.name}.loss", result["loss"], BPB, note=note)
     speedup = compute_speedup(result, curve)
     target = TARGETS.get((run.setup.name, run.name))
-    report.at_least(f"{run.name}.speedup", speedup, "times", target=target, note="over one tuned AdamW worker")
+    report.at_least(f"{run.name}.speedup", speedup, "times", target=target, note=f"over one tuned {optimizer} worker")
     report_used(report, run.name, result)
     return speedup
 
@@ -189,19 +212,59 @@ def measure_long_rounds(report: Report, lab: Lab) -> None:
     lone_setting = Setting(batch_size=4, lr_exponent=-2)
     adamw = make_adamw_curve(lab, SPIKING)
     muon = make_lone_curve(lab, SPIKING, SPIKING.worker_tokens, lone_setting, MUON)
-    lone_overrides = lone_setting.to_overrides(SPIKING.load_preset().train)
-    for workers, target in LONG_ROUNDS_TARGETS.items():
-        default = SwarmRun(setup=LONG_ROUNDS, workers=workers)
-        for run in (default, replace(default, overrides=lone_overrides, label="lone_rate")):
-            report.begin(run.name)
-            result = lab.measure_swarm(run)
-            report.record(f"{run.name}.loss", result["loss"], BPB, note=f"at the rate {run.preset.train.learning_rate}")
-            over_adamw = compute_speedup(result, adamw)
-            over_muon = compute_speedup(result, muon)
-            note = f"over the better of the lone workers: {over_adamw:.2f} over AdamW, and {over_muon:.2f} over Muon"
-            report.at_least(f"{run.name}.speedup", min(over_adamw, over_muon), "times", target=target, note=note)
-            report_used(report, run.name, result)
+    lone_rate = float(lone_setting.to_overrides(SPIKING.load_preset().train)["train.learning_rate"])
+
+    def measure(run: SwarmRun, target: float | None) -> float:
+        report.begin(run.name)
+        result = lab.measure_swarm(run)
+        report.record(f"{run.name}.loss", result["loss"], BPB, note=f"at the rate {run.preset.train.learning_rate}")
+        over_adamw = compute_speedup(result, adamw)
+        over_muon = compute_speedup(result, muon)
+        note = f"over the better of the lone workers: {over_adamw:.2f} over AdamW, and {over_muon:.2f} over Muon"
+        report.at_least(f"{run.name}.speedup", min(over_adamw, over_muon), "times", target=target, note=note)
+        report_used(report, run.name, result)
+        return min(over_adamw, over_muon)
+
+    def measure_both_rates(run: SwarmRun) -> list[float]:
+        target = LONG_ROUNDS_TARGETS[run.workers]
+        return [measure(at_rate(run, lone_rate, "lone_rate"), target), measure(run, target)]
+
+    measure_both_rates(SwarmRun(setup=LONG_ROUNDS, workers=1))
+    swarm = SwarmRun(setup=LONG_ROUNDS, workers=16)
+    speedups = [*measure_both_rates(swarm), measure(at_rate(swarm, lone_rate / 2, "half_rate"), None)]
+    note = "the worst of those three rates, over the best. The preset's is more than twice the lone worker's"
+    report.at_least("rate_tolerance", min(speedups) / max(speedups), "", target=MIN_RATE_TOLERANCE, note=note)
     report_curve(report, "muon", SPIKING, muon)
+
+
+def at_rate(run: SwarmRun, learning_rate: float, label: str) -> SwarmRun:
+    return replace(run, overrides={"train.learning_rate": learning_rate}, label=label)
+
+
+def measure_extremes(report: Report, lab: Lab) -> None:
+    """A swarm that has diverged is no better than one of its guests would be alone."""
+    for run in EXTREMES:
+        name = f"{run.setup.name}.{run.name}"
+        report.begin(name)
+        alone = lab.measure_alone(run.setup, run.setup.worker_tokens, {})["loss"]
+        result = lab.measure_swarm(run)
+        report.at_most(f"{name}.loss", result["loss"], BPB, target=alone, note="the target is one of them alone")
+        report_used(report, name, result)
+
+
+def measure_large(report: Report, lab: Lab) -> None:
+    curve = make_lone_curve(lab, LARGE, 2 * LARGE.worker_tokens, Setting(batch_size=8, lr_exponent=1), MUON)
+    report_swarm(report, lab, SwarmRun(setup=LARGE, workers=8), curve, "Muon")
+    report_curve(report, "muon", LARGE, curve)
+
+
+def measure_gpu(report: Report, lab: Lab) -> None:
+    if not torch.cuda.is_available():
+        raise SystemExit("The part `gpu` needs an NVIDIA card. The part `large` is its stand-in for a CPU.")
+    lab = replace(lab, device="cuda")
+    curve = make_lone_curve(lab, GPU, 4 * GPU.worker_tokens, Setting(batch_size=32), MUON)
+    report_swarm(report, lab, SwarmRun(setup=GPU, workers=32), curve, "Muon")
+    report_curve(report, "muon", GPU, curve)
 
 
 def measure_late(setup: Setup, report: Report, lab: Lab) -> None:
@@ -245,9 +308,12 @@ PARTS: dict[str, Callable[[Report, Lab], None]] = {
     "spiking.peers": partial(measure_peers, SPIKING),
     "spiking.late": partial(measure_late, SPIKING),
     "long_rounds": measure_long_rounds,
+    "extremes": measure_extremes,
+    "large": measure_large,
     "transformer": partial(measure_long, TRANSFORMER),
     "small_cards": partial(measure_small_cards, TRANSFORMER_FEW_ROUNDS),
     "processes": measure_processes,
+    "gpu": measure_gpu,
 }
 
 

@@ -55,8 +55,8 @@ def test_guests_of_any_speed_send_one_update_per_round_and_lower_the_loss(task: 
     (aggregator,) = emulation.make_aggregators(task, model, 1)
     fast, slow = task.make_workers(2)
     guests = [
-        Volunteer(key=b"fast", worker=fast, step_duration=0.5, aggregator=aggregator),
-        Volunteer(key=b"slow", worker=slow, step_duration=2.0, aggregator=aggregator),
+        Volunteer(key=b"fast", worker=fast, batch_duration=0.5, aggregator=aggregator),
+        Volunteer(key=b"slow", worker=slow, batch_duration=2.0, aggregator=aggregator),
     ]
     swarm = Swarm(task.theta0, guests, [aggregator], latency=1.0)
     swarm.run(task.train_config)

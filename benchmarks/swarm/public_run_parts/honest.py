@@ -33,6 +33,8 @@ FAST_STEPS = 20
 SLOW_STEPS = 2
 UNEQUAL_ROUNDS = 78
 UNEQUAL_SEEDS = (1, 2)
+UNEQUAL_TARGETS = {"mixed": 1.0, "lifted": 1.15}
+"""The speedup of all guests over that of the fast ones alone, with the limit for one key and without it."""
 
 MakeTask = Callable[[SwarmRun, Path], tuple[Task, ConcatenatedText]]
 
@@ -105,46 +107,44 @@ def measure_unequal_credit(report: Report) -> None:
     report.record("unequal.least_credit", min(result["credits"]), "%", note="for the guest that has got the least")
 
 
-def train_unequal(run: SwarmRun, num_fast: int, books: Path) -> dict[str, Any]:
-    """Train for the same time, however many of the guests are slow."""
+def train_unequal(run: SwarmRun, num_fast: int, books: Path, is_lifted: bool) -> dict[str, Any]:
+    """Train for the same time, however many of the guests are slow. `is_lifted` frees the fast ones of their limit."""
     num_steps = UNEQUAL_ROUNDS * (num_fast * FAST_STEPS + (run.workers - num_fast) * SLOW_STEPS)
     config = run.preset.train
     preset = run.setup.load_preset({"train.budget_tokens": num_steps * config.batch_size * config.seq_len})
     task, private_text = run.setup.make_task(preset, books)
     swarm = make_swarm(run, task, private_text)
     for guest in swarm.volunteers[num_fast:]:
-        guest.step_duration = FAST_STEPS / SLOW_STEPS
+        guest.batch_duration = FAST_STEPS / SLOW_STEPS
     swarm.aggregators[0].paid_keys = {guest.key for guest in swarm.volunteers}  # Else the limit would add time.
+    if is_lifted:
+        swarm.aggregators[0].unlimited_keys = {guest.key for guest in swarm.volunteers[:num_fast]}
     swarm.run(task.train_config)
     credits = [compute_credit(swarm, {guest.key}) for guest in swarm.volunteers]
     credit = compute_credit(swarm, {guest.key for guest in swarm.volunteers})
     return describe_swarm(task, swarm) | {"credit": credit, "credits": credits, "fates": count_tokens(swarm.outcomes)}
 
 
-def measure_mixed(lab: Lab, num_fast: int, num_slow: int, seed: int) -> Result:
+def measure_mixed(lab: Lab, num_fast: int, num_slow: int, seed: int, *, is_lifted: bool = False) -> Result:
     run = _make_run(num_fast + num_slow, UNEQUAL_ROUNDS, FAST_STEPS, fragments=1)
     run = replace(run, setup=replace(run.setup, seed=seed))
-    train = partial(train_unequal, run, num_fast, lab.folder)
-    return lab.measure(f"unequal.fast{num_fast}.slow{num_slow}.seed{seed}", run.describe(), train)
+    train = partial(train_unequal, run, num_fast, lab.folder, is_lifted)
+    name = f"unequal.fast{num_fast}.slow{num_slow}.seed{seed}" + (".lifted" if is_lifted else "")
+    return lab.measure(name, run.describe(), train)
 
 
 def measure_unequal(report: Report) -> None:
     lab = Lab(report.arguments.books, report.arguments.rerun, cache="public_run")
     curve = make_adamw_curve(Lab(report.arguments.books), SPIKING)
 
-    for num_fast in (NUM_FAST, 1):
-        name = f"fast{num_fast}"
+    def measure(name: str, num_slow: int) -> float:
         report.begin(name)
-        alone = [measure_mixed(lab, num_fast, 0, seed) for seed in UNEQUAL_SEEDS]
-        mixed = [measure_mixed(lab, num_fast, NUM_SLOW, seed) for seed in UNEQUAL_SEEDS]
-        alone_loss = fmean(result["loss"] for result in alone)
-        report.record(f"{name}.alone", alone_loss, BPB, note=f"by seed: {[result['loss'] for result in alone]}")
-        note = f"beside {NUM_SLOW} that are ten times slower. By seed: {[result['loss'] for result in mixed]}"
-        report.at_most(f"{name}.mixed", fmean(result["loss"] for result in mixed), BPB, target=alone_loss, note=note)
+        results = [measure_mixed(lab, NUM_FAST, num_slow, seed, is_lifted=name == "lifted") for seed in UNEQUAL_SEEDS]
+        losses = [result["loss"] for result in results]
+        report.record(f"{name}.loss", fmean(losses), BPB, note=f"{NUM_FAST} fast, {num_slow} slow. By seed: {losses}")
+        return fmean(compute_speedup(result, curve) for result in results)
 
-        alone_speedup = fmean(compute_speedup(result, curve) for result in alone)
-        mixed_speedup = fmean(compute_speedup(result, curve) for result in mixed)
-        extra_compute = NUM_SLOW * SLOW_STEPS / (num_fast * FAST_STEPS)
-        gain = (mixed_speedup / alone_speedup - 1) / extra_compute
-        note = f"of the slow guests' computing. The speedup goes from {alone_speedup:.2f} to {mixed_speedup:.2f}"
-        report.record(f"{name}.gain", 100 * gain, "%", note=note)
+    alone = measure("alone", 0)
+    for name, target in UNEQUAL_TARGETS.items():
+        note = f"over the fast guests alone, whose speedup is {alone:.2f}"
+        report.at_least(f"{name}.speedup", measure(name, NUM_SLOW) / alone, "times", target=target, note=note)

@@ -57,6 +57,7 @@ class LoneCurve:
         first_tokens: The length of the shortest run.
         first_setting: Where the tuning of that run begins.
         raises_lr: Whether a long run that tries a larger batch also gets the next higher rate.
+        max_searched_tokens: Replaces `MAX_SEARCHED_TOKENS`.
         score: Is like `measure`, but gives the loss of a point once its setting is chosen, such as on a test split.
 
     Attributes:
@@ -71,6 +72,7 @@ class LoneCurve:
         first_setting: Setting,
         *,
         raises_lr: bool = True,
+        max_searched_tokens: float = MAX_SEARCHED_TOKENS,
         score: Callable[[int, Overrides], float] | None = None,
     ) -> None:
         self._measure_run = measure
@@ -79,6 +81,7 @@ class LoneCurve:
         self._first_tokens = first_tokens
         self._first_setting = first_setting
         self._raises_lr = raises_lr
+        self._max_searched_tokens = max_searched_tokens
         self.points: list[Point] = []
 
     def find_tokens(self, loss: float) -> float:
@@ -92,7 +95,7 @@ class LoneCurve:
     def _add_point(self) -> None:
         num_tokens = self._first_tokens * 2 ** len(self.points)
         setting = self.points[-1].setting if self.points else self._first_setting
-        if num_tokens <= MAX_SEARCHED_TOKENS:
+        if num_tokens <= self._max_searched_tokens:
             # Noise can end a search early, and tuning must never do worse than the swarm's own options.
             candidates = self._search(num_tokens, setting), Setting(self._config.batch_size)
             setting = min(candidates, key=lambda setting: self._measure(num_tokens, setting))

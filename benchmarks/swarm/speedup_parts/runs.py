@@ -122,11 +122,17 @@ class Lab:
     Attributes:
         folder: Where the books are, if a run needs them.
         cache: The folder in benchmarks/results that keeps finished runs.
+        device: Where the workers train. A GPU multiplies in bfloat16.
     """
 
     folder: Path | None = None
     rerun: Rerun = None
     cache: str = "speedup"
+    device: str = "cpu"
+
+    def make_task(self, setup: Setup, preset: Preset) -> tuple[Task, ConcatenatedText]:
+        task, private_text = setup.make_task(preset, self.folder)
+        return replace(task, device=self.device, precision="fp32" if self.device == "cpu" else "bf16"), private_text
 
     def measure_swarm(self, run: SwarmRun) -> Result:
         """The result also has `time_tokens`, which one worker with the speed 1 could have trained during the run."""
@@ -139,7 +145,7 @@ class Lab:
         name = f"{setup.name}.{config.optimizer}.{num_tokens}.batch{config.batch_size}.lr{config.learning_rate:g}"
 
         def train() -> dict[str, Any]:
-            task, _ = setup.make_task(preset, self.folder)
+            task, _ = self.make_task(setup, preset)
             return {"loss": _compute_bpb(task, emulation.train_alone(task))}
 
         inputs = asdict(replace(setup, overrides={}))
@@ -158,7 +164,7 @@ class Lab:
 
     def train_swarm(self, run: SwarmRun, *, num_adafactor_workers: int = 0) -> dict[str, Any]:
         """Train `run` without the cache."""
-        task, private_text = run.setup.make_task(run.preset, self.folder)
+        task, private_text = self.make_task(run.setup, run.preset)
         task = replace(task, num_adafactor_workers=num_adafactor_workers)
         swarm = make_swarm(run, task, private_text)
         swarm.run(task.train_config)

@@ -38,6 +38,41 @@ TRANSFORMER_FEW_ROUNDS = SwarmRun(setup=replace(TRANSFORMER, rounds=60), workers
 
 MUON = {"train.optimizer": "muon"}
 
+_LIKE_LARGE_PRESETS = TRANSFORMER.overrides | MUON | {"train.swarm_beta1": 0.0, "train.weight_decay": 0.1}
+
+LARGE = Setup(
+    name="large",
+    text="books",
+    overrides=_LIKE_LARGE_PRESETS | {"train.learning_rate": 0.002, "train.inner_steps": 64, "train.seq_len": 128},
+    rounds=76,
+    shape=Shape(vocab_size=1024, width=128, hidden=352, num_layers=4, num_heads=4, qk_norm=True),
+)
+"""A transformer of 1.1 M parameters, whose eight guests train on 20 M tokens in all."""
+
+GPU = Setup(
+    name="gpu",
+    text="books",
+    overrides=_LIKE_LARGE_PRESETS
+    | {"train.learning_rate": 0.004, "train.inner_steps": 16, "train.batch_size": 8, "train.seq_len": 256},
+    rounds=160,
+    shape=Shape(vocab_size=4096, width=128, hidden=352, num_layers=4, num_heads=4, qk_norm=True),
+)
+"""A transformer of 1.85 M parameters, in rounds of 32,768 tokens."""
+
+_TINY = _LONG | {"model.num_layers": 1, "model.d_model": 48, "model.d_ff": 96, "model.d_memory": 48}
+_TINY |= {"train.batch_size": 2, "train.learning_rate": 0.008}
+
+EXTREMES = (
+    SwarmRun(
+        setup=Setup(name="steps1000", text="books", overrides=_TINY | {"train.inner_steps": 1000}, rounds=12), workers=8
+    ),
+    SwarmRun(
+        setup=Setup(name="steps32", text="books", overrides=_TINY | {"train.inner_steps": 32}, rounds=16),
+        workers=200,
+        fragments=2,
+    ),
+)
+
 SHORT_MEMBERS = SwarmRun(
     setup=SHORT, workers=16, aggregators=0, fragments=1, delay=0.1, overrides=MUON | {"train.learning_rate": 0.03}
 )

@@ -29,6 +29,7 @@ from spikemesh.public.screening.model import ScreeningModel
 Floats = npt.NDArray[np.float32]
 
 MAX_MICRO_BATCH = 16
+MAX_GPU_MICRO_BATCH = 256
 
 PASSAGE_BYTES = 8192
 SAMPLE_BYTES_PER_TOKEN = 16
@@ -66,6 +67,7 @@ class Task:
         seed: The seed of the batches.
         num_adafactor_workers: This many of the first workers use Adafactor, as they would on a small card.
         precision: That of the workers' matrix products.
+        device: Where the workers train. Screening and scoring stay on the CPU.
     """
 
     family: Family
@@ -76,6 +78,7 @@ class Task:
     seed: int = 0
     num_adafactor_workers: int = 0
     precision: str = "fp32"
+    device: str = "cpu"
 
     @property
     def theta0(self) -> Floats:
@@ -104,9 +107,15 @@ class Task:
         return self.make_worker(self.corpus.train_text, 0)
 
     def make_worker(self, text: Text, index: int) -> Trainer:
-        micro_batch = min(self.train_config.batch_size, MAX_MICRO_BATCH)
+        micro_batch = MAX_MICRO_BATCH if self.device == "cpu" else MAX_GPU_MICRO_BATCH
         uses_adafactor = index < self.num_adafactor_workers
-        plan = DevicePlan(precision=self.precision, micro_batch=micro_batch, adafactor=uses_adafactor)
+        plan = DevicePlan(
+            device=self.device,
+            precision=self.precision,
+            micro_batch=micro_batch,
+            adafactor=uses_adafactor,
+            allows_mirror=False,
+        )
         seed = 1000 * self.seed + index
         return Trainer(self.family, self.train_config, self.outer_config, self.theta0, text, seed=seed, plan=plan)
 

@@ -220,6 +220,7 @@ class StepHook:
 
     def start_step(self) -> None:
         """Note that a step begins. `wait_for_next_step` does this too."""
+        self._learner.batches_per_step = self._rounds.policy.count_batches_per_step()
         self._step_start_s = self._worker.clock.monotonic_s()
 
     def after_step(self, report: StepReport) -> None:

@@ -124,6 +124,7 @@ class Learner:
     Attributes:
         round_steps: The number of steps in the current round.
         round_tokens: The number of tokens in the current round.
+        batches_per_step: How many batches the next step should combine. A user's own loop ignores this.
         checks_loss: Whether the self-check measures an update's loss, if the model has held-out data.
         drift_correction: Set this to apply the rules for workers with different data.
         is_finishing: Set this to make the current round the last.
@@ -146,6 +147,7 @@ class Learner:
         self.round_length = round_length
         self.mirror = mirror
         self.can_evaluate = can_evaluate
+        self.batches_per_step = 1
         self.checks_loss = True
         self.saves_state = saves_state
         self.drift_correction: DriftCorrection | None = None

@@ -74,6 +74,10 @@ class RoundPolicy(Protocol):
     def is_publishing_overdue(self, learner: Learner) -> bool:
         """Return whether the loop has trained as much as it may while the previous round is still being published."""
 
+    def count_batches_per_step(self) -> int:
+        """Return how many of the run's batches the next step should combine."""
+        return 1
+
     def find_wait(self, learner: Learner) -> Wait | None:
         """Return why the loop may take no step, or None if it may."""
         return None

@@ -118,7 +118,7 @@ dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=rank, world_size=2
 ranks = Ranks()
 step = DataParallelStep(ranks, make_model(8.0, micro_batch=2), TRAIN)
 if rank == 0:
-    batch = Batch(torch.from_numpy(draw(np.random.default_rng(0))))
+    batch = Batch(torch.cat([torch.from_numpy(draw(np.random.default_rng(seed))) for seed in range(2)]), num_parts=2)
     result, _ = step.backward(batch)
     alone = make_model(8.0)
     expected, _ = alone.backward(batch)
@@ -126,8 +126,7 @@ if rank == 0:
     torch.testing.assert_close(result.metrics, expected.metrics, rtol=0.2, atol=0.1)
     print("equal", flush=True)
 else:
-    ranks.receive(_Step)
-    step.follow()
+    step.follow(ranks.receive(_Step).num_batches)
 ranks.barrier()
 """
 

@@ -60,6 +60,32 @@ def test_steps_with_carried_state_report_the_loss_per_byte_of_whole_spans(config
         assert total_nats / num_bytes == pytest.approx(evaluate_loss(step.model, span), rel=1e-6)
 
 
+def test_a_step_on_several_batches_continues_their_texts_and_raises_the_learning_rate(text: Bytes) -> None:
+    config = next(iter(CONFIGS.values()))
+    sample = sample_batch(TokenizedText(text, config.tokenizer), seed=1, step=0, batch_size=16, seq_len=64)[:, :-1]
+    model = initialize(config, sample, seed=2).double()
+    train_config = TrainConfig(batch_size=2, seq_len=12, tbptt_sequences=3)
+    combined, single = (TrainingStep(on_device(model), train_config) for _ in range(2))
+    batches, twin = (stream_batches(text, config.tokenizer, train_config, seed=0) for _ in range(2))
+    for num_batches in (3, 3, 3, 1, INTERLEAVE_STEPS, 2):  # The third step has rows with and without a state.
+        report = combined.run_next(batches, 0.0, num_batches)
+        parts = [single.run_next(twin, 0.0) for _ in range(num_batches)]
+        assert report.num_tokens == 24 * num_batches
+        assert report.loss * report.num_bytes == pytest.approx(sum(part.loss * part.num_bytes for part in parts))
+    assert combined.run_next(batches, 0.01, 4).learning_rate == pytest.approx(0.02)
+
+
+def test_a_step_does_not_wait_out_an_outage_for_further_batches(
+    make_trainer: Callable[..., Trainer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trainer = make_trainer()
+    wait = trainer.batches.wait_until_ready
+    monkeypatch.setattr(trainer.batches, "wait_until_ready", lambda timeout_s=None: timeout_s is None and wait())
+    report = trainer.step.run_next(trainer.batches, 0.01, 4)
+    assert report.num_tokens == trainer.train_config.batch_size * trainer.train_config.seq_len
+    assert report.learning_rate == 0.01
+
+
 def test_training_without_tbptt_matches_a_plain_loop(make_trainer: Callable[..., Trainer]) -> None:
     trainer = make_trainer(seed=5)
     plain = make_trainer(seed=5)

@@ -58,8 +58,9 @@ def test_the_rounding_error_and_a_head_start_stay_in_the_model(stride: int, num_
         np.testing.assert_allclose(get_live(optimizer) - optimizer.merged, expected, atol=1e-6)
 
 
-def test_only_a_guest_among_others_takes_a_head_start() -> None:
-    assert [compute_guest_momentum(num_workers, 1000) for num_workers in (1, 1000)] == [0, MAX_MOMENTUM]
+def test_a_guest_among_many_takes_a_larger_head_start() -> None:
+    momenta = [compute_guest_momentum(num_workers, 1000) for num_workers in (1, 1000)]
+    assert momenta == pytest.approx([0.25, MAX_MOMENTUM], abs=0.01)
 
 
 def test_a_frozen_tensor_stays_as_it_is_even_if_it_shares_a_group() -> None:

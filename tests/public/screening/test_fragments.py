@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from spikemesh.public.protocol import Rejection
+from spikemesh.public.screening import outer_step
 from spikemesh.public.screening.credit import RoundCredit
 from spikemesh.public.screening.standings import Standings
 from spikemesh.swarm.crdt import AggregateEntry
@@ -53,6 +54,8 @@ def run() -> ToyRun:
 
 def test_fragments_take_the_same_step_as_the_whole_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vector, "TILE_COORDINATES", CHUNK_COORDINATES)  # Fragments then begin and end within tiles.
+    # Each part of a tensor that is cut would have a learning rate of its own.
+    monkeypatch.setattr(outer_step, "count_independent_workers", lambda num_workers, *_: num_workers)
 
     def find_step(num_fragments: int) -> Floats:
         run = ToyRun(3 * CHUNK_COORDINATES, num_fragments=num_fragments)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import pytest
@@ -18,8 +19,10 @@ from spikemesh.public.screening.outer_step import (
     DAMPING,
     MAX_PLAIN_OUTER_LR,
     MIN_MATRIX_SIDE,
+    Aggregate,
     OuterStep,
     compute_outer_lr,
+    count_independent_workers,
     orthogonalize,
 )
 from spikemesh.utils.coordinates import CHUNK_COORDINATES, LrMultiplier, TensorSpec, multiply_by_lr, vector
@@ -104,6 +107,36 @@ def test_late_aggregates_shorten_the_steps_of_a_large_swarm_but_not_of_a_lone_gu
     assert compute_outer_lr(1, delay) == 1
 
 
+def compute_step_alone(outer: OuterStep, total: Floats, **options: Any) -> Aggregate:
+    """Take a step with a single update, from which the aggregator must assume that all workers are independent."""
+    norms = np.array([[np.linalg.norm(total[span]) for span in outer.fragment.tensor_spans]])
+    return outer.compute_aggregate(total, norms, **options)
+
+
+@pytest.mark.parametrize("num_own", [4, 16])
+@pytest.mark.parametrize("signal", [0.0, 0.3, 1.0, 30.0])
+def test_one_aggregator_estimates_how_much_shorter_the_mean_of_all_guests_is(num_own: int, signal: float) -> None:
+    sizes = np.linspace(1, 2, num_own, dtype=np.float32)[:, None]  # Unequal guests must not bias the estimate.
+    updates = draw(0, 16, 1 << 16) + np.float32(signal) * draw(1, 1 << 16)
+    own = sizes * updates[:num_own]
+    estimate = count_independent_workers(16, np.linalg.norm(own, axis=1), float(np.linalg.norm(own.sum(0))))
+    assert estimate == pytest.approx(np.mean(updates**2) / np.mean(updates.mean(0) ** 2), rel=0.05)
+
+
+def test_updates_that_cancel_do_not_raise_the_learning_rate() -> None:
+    assert count_independent_workers(8, np.ones(8, np.float32), total_norm=0.0) == 8
+
+
+@pytest.mark.parametrize("signal", [0.0, 0.5, 30.0])
+def test_the_step_of_a_matrix_is_as_long_as_one_update_however_much_the_guests_agree(signal: float) -> None:
+    outer = make_outer([make_spec("agreed", 128, 128), make_spec("noisy", 128, 128)])
+    updates = draw(0, 16, 2, 128 * 128) / 1000
+    updates[:, 0] += signal * draw(1, 128 * 128) / 1000
+    norms = np.linalg.norm(updates, axis=2)
+    aggregate = outer.compute_aggregate(updates.sum(0).ravel(), norms, previous=None, num_workers=16, fraction=1.0)
+    assert np.linalg.norm(aggregate.step[:].reshape(2, -1), axis=1) == pytest.approx(norms.mean(0), rel=0.02)
+
+
 def compute_reference_step(mean: Floats, num_workers: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the step [A] for a `mean` [A] of `TENSORS`, and the learning rate [A] of each coordinate."""
     steps = []
@@ -129,8 +162,8 @@ def test_the_aggregates_and_the_remainder_add_up_to_the_steps(num_workers: int, 
     published = np.zeros(SIZE)
     for seed in range(5):
         mean = draw(seed, SIZE) * np.linspace(0.002, 0.01, SIZE, dtype=np.float32)  # Each block has its own norm.
-        aggregate = outer.compute_aggregate(
-            num_workers * mean, previous=remainder, num_workers=num_workers, fraction=fraction
+        aggregate = compute_step_alone(
+            outer, num_workers * mean, previous=remainder, num_workers=num_workers, fraction=fraction
         )
         remainder = aggregate.remainder
         published += to_dense(aggregate.delta, SIZE)
@@ -146,7 +179,7 @@ def test_the_aggregates_and_the_remainder_add_up_to_the_steps(num_workers: int, 
 def test_a_tensor_with_a_low_learning_rate_gets_its_share_of_an_aggregate() -> None:
     outer = make_outer([make_spec("gains", 4096)], [LrMultiplier(slice(0, 2048), 0.02)])
     aggregate = to_dense(
-        outer.compute_aggregate(0.01 * draw(0, 4096), previous=None, num_workers=1, fraction=0.25).delta, 4096
+        compute_step_alone(outer, 0.01 * draw(0, 4096), previous=None, num_workers=1, fraction=0.25).delta, 4096
     )
     assert np.count_nonzero(aggregate[:2048]) == pytest.approx(512, rel=0.15)
 
@@ -156,7 +189,7 @@ def test_frozen_tensors_never_change() -> None:
     outer = make_outer(multipliers=[LrMultiplier(frozen, 0.0)])
     remainder = None
     for seed in range(3):
-        aggregate = outer.compute_aggregate(0.01 * draw(seed, SIZE), previous=remainder, num_workers=4, fraction=0.45)
+        aggregate = compute_step_alone(outer, 0.01 * draw(seed, SIZE), previous=remainder, num_workers=4, fraction=0.45)
         remainder = aggregate.remainder
         changes = to_dense(aggregate.delta, SIZE)
         assert changes.any() and not changes[frozen].any()
@@ -164,7 +197,7 @@ def test_frozen_tensors_never_change() -> None:
 
 def test_a_step_beyond_the_range_of_a_delta_waits_in_the_remainder() -> None:
     outer = make_outer([make_spec("gains", 64)])
-    aggregate = outer.compute_aggregate(np.full(64, 100, np.float32), previous=None, num_workers=1, fraction=1.0)
+    aggregate = compute_step_alone(outer, np.full(64, 100, np.float32), previous=None, num_workers=1, fraction=1.0)
     np.testing.assert_allclose(to_dense(aggregate.delta, 64) + aggregate.remainder[:], 100, rtol=1e-5)
 
 
@@ -174,8 +207,8 @@ def test_tiles_and_files_do_not_change_the_steps(monkeypatch: pytest.MonkeyPatch
     size = outer.num_coordinates
 
     def add_up_steps() -> np.ndarray:
-        first = outer.compute_aggregate(0.01 * draw(0, size), previous=None, num_workers=4, fraction=0.15)
-        second = outer.compute_aggregate(0.01 * draw(1, size), previous=first.remainder, num_workers=4, fraction=0.15)
+        first = compute_step_alone(outer, 0.01 * draw(0, size), previous=None, num_workers=4, fraction=0.15)
+        second = compute_step_alone(outer, 0.01 * draw(1, size), previous=first.remainder, num_workers=4, fraction=0.15)
         return to_dense(first.delta, size) + to_dense(second.delta, size) + second.remainder[:]
 
     expected = add_up_steps()

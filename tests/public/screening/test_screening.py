@@ -80,10 +80,8 @@ def test_a_guest_with_a_slow_uplink_counts(stride: int) -> None:
     assert run.get(3).is_established
 
 
-@pytest.mark.parametrize(
-    ("num_late", "num_slow", "share"),
-    [(5, 0, 1.0), (6, 0, (10 / 9) / 8**outer_step.WORKERS_EXPONENT), (0, 24, 1.0)],
-)
+@pytest.mark.parametrize(("num_late", "num_slow", "share"), [(5, 0, 1.0), (6, 0, (10 / 9) / 8**0.5), (0, 24, 1.0)])
+@mock.patch.object(outer_step, "count_independent_workers", lambda num_workers, *_: num_workers)
 def test_matrices_take_shorter_steps_if_two_thirds_of_the_peers_get_their_aggregates_late(
     num_late: int, num_slow: int, share: float
 ) -> None:

@@ -46,7 +46,7 @@ A slow worker publishes less often already. If its updates also counted less, th
 """
 
 
-def estimate_senders(topk_fraction: float, num_workers: int) -> float:
+def estimate_senders(topk_fraction: float, num_workers: float) -> float:
     """Estimate how many workers send the same change as this one, including this one.
 
     With dense updates, all of them do. Sparse updates overlap less, but far more than random selections would, and
@@ -75,7 +75,7 @@ def compute_update_weight(topk_fraction: float, num_workers: int, staleness: flo
     return max(1, round(WEIGHT_ONE * weight))
 
 
-def compute_momentum(topk_fraction: float, num_workers: int, num_rounds: int) -> float:
+def compute_momentum(topk_fraction: float, num_workers: float, num_rounds: int) -> float:
     """Compute the momentum of a worker that has completed `num_rounds` rounds.
 
     More senders average out more noise, so they can take longer steps. A lone worker has no momentum. Momentum starts

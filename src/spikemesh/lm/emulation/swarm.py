@@ -2,7 +2,7 @@
 
 The emulation calls the product's trainer, outer optimizer, codecs and `Screening`, and its estimates of the progress
 and of the number of workers. It replaces only the network and the timers. Nothing is signed, and updates are summed in
-floating point, which is accurate enough for comparing losses. A step of a worker with the speed 1 takes the time 1.
+floating point, which is accurate enough for comparing losses. A worker with the speed 1 trains a batch in the time 1.
 
 Shape letters: A is the number of trainable parameters.
 """
@@ -29,6 +29,7 @@ from spikemesh.lm.train import TrainConfig, Trainer
 from spikemesh.public.fragments import Fragment, split_model
 from spikemesh.public.guest.choice import AggregatorChoice
 from spikemesh.public.guest.sending import DelayMeter, FragmentSender
+from spikemesh.public.guest.step_size import StepSizer
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import Submitted
 from spikemesh.public.screening.credit import RoundCredit
@@ -142,6 +143,7 @@ class Aggregator(_Node):
         num_earlier_outcomes: How many of the `outcomes` are from before the current round.
         before_closing: If given, is called before each cohort closes, and may add to it.
         paid_keys: If given, the budget counts all work of these keys, used or not, and no other work.
+        unlimited_keys: The keys whose limit on tokens the admin has lifted.
     """
 
     screening: Screening
@@ -155,6 +157,7 @@ class Aggregator(_Node):
     num_earlier_outcomes: int = 0
     before_closing: Callable[[Aggregator], None] | None = None
     paid_keys: Set[bytes] | None = None
+    unlimited_keys: Set[bytes] = frozenset()
     _paid_tokens: int = 0
 
     def __post_init__(self) -> None:
@@ -197,7 +200,13 @@ class Aggregator(_Node):
             closed = ClosedCohort(rejections=(Rejection.FINISHED,) * len(cohort))
         elif cohort:
             progress = self.num_tokens / budget_tokens
-            closed = self.screening.close_cohort(cohort, self.theta, num_aggregators=num_aggregators, progress=progress)
+            closed = self.screening.close_cohort(
+                cohort,
+                self.theta,
+                num_aggregators=num_aggregators,
+                progress=progress,
+                unlimited_keys=self.unlimited_keys,
+            )
         else:
             closed = ClosedCohort(rejections=())
         self._add_outcomes(cohort, closed)
@@ -235,14 +244,14 @@ class Volunteer(_Node):
     """A member, or a guest if it has an aggregator.
 
     Attributes:
-        step_duration: The time that one step takes.
+        batch_duration: The time that one batch takes.
         time: When the next step starts.
         stop_time: When it leaves the run, with its unfinished round.
         on_update: If given, receives each update of a guest instead of its aggregator.
     """
 
     worker: Trainer
-    step_duration: float = 1.0
+    batch_duration: float = 1.0
     time: float = 0.0
     stop_time: float = math.inf
     aggregator: Aggregator | None = None
@@ -257,6 +266,11 @@ class Volunteer(_Node):
         fragments = () if self.aggregator is None else self.aggregator.fragments
         self._sender = FragmentSender(fragments)
         self._delay_meter = DelayMeter(max(1, len(fragments)))
+        self._sizer = StepSizer()
+
+    @property
+    def step_duration(self) -> float:
+        return self.batch_duration * self._sizer.num_batches
 
     @property
     def delay(self) -> float:
@@ -279,7 +293,9 @@ class Volunteer(_Node):
         learner.update_model()
 
     def take_step(self, progress: float) -> int:
-        """Train one batch, and return its number of tokens."""
+        """Train one step, and return its number of tokens."""
+        self.worker.learner.batches_per_step = self._sizer.num_batches
+        self._sizer.count_step()
         num_tokens = self.worker.train_step(progress).num_tokens
         self.worker.learner.count_step(num_tokens)
         self._delay_meter.count_step(len(self._pending))
@@ -310,6 +326,8 @@ class Volunteer(_Node):
         self._participation = estimate_participation(self._round_starts, self._activity, self.key, num_peers)
         self._round_starts = self._round_starts[1], dict(self._activity)
         self._delay_meter.end_round()
+        if self.aggregator is not None:
+            self._sizer.end_round(self._participation.num_workers)
         return self.worker.learner.end_round(self._participation)
 
     def react(self, outcomes: Sequence[Outcome], aggregators: Sequence[Aggregator]) -> None:
@@ -340,9 +358,9 @@ def make_members(workers: Sequence[Trainer], inner_steps: int) -> list[Volunteer
     """Give the workers slightly different speeds, and spread their starts over one round."""
     members = []
     for index, worker in enumerate(workers):
-        step_duration = 1 / SPEEDS[index % len(SPEEDS)]
+        batch_duration = 1 / SPEEDS[index % len(SPEEDS)]
         start = inner_steps * index / len(workers)
-        members.append(Volunteer(key=make_key(index), worker=worker, step_duration=step_duration, time=start))
+        members.append(Volunteer(key=make_key(index), worker=worker, batch_duration=batch_duration, time=start))
     return members
 
 

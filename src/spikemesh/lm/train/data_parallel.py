@@ -47,7 +47,7 @@ class _Setup(msgspec.Struct, tag=True):
 
 
 class _Step(msgspec.Struct, tag=True):
-    pass
+    num_batches: int
 
 
 class _Reset(msgspec.Struct, tag=True):
@@ -133,7 +133,7 @@ def follow(ranks: Ranks, model_file: Path | None = None) -> None:
                     remember_family_file(model_file)
                 step = _build(ranks, message)
         elif isinstance(message, _Step):
-            step.follow()
+            step.follow(message.num_batches)
         else:
             step.reset()
 
@@ -192,12 +192,13 @@ class DataParallelStep(TrainingStep):
             self._ranks.send(_Reset())
         super().reset()
 
-    def follow(self) -> None:
+    def follow(self, num_batches: int) -> None:
         """On a rank other than 0, receive a batch and contribute to its gradient."""
         config = self.config
-        tokens = torch.empty(config.batch_size, config.seq_len + 1, dtype=torch.int64)
-        resets = None if config.tbptt_sequences == 1 else torch.empty(config.batch_size, dtype=torch.bool)
-        self.backward(Batch(tokens, resets))
+        num_rows = num_batches * config.batch_size
+        tokens = torch.empty(num_rows, config.seq_len + 1, dtype=torch.int64)
+        resets = None if config.tbptt_sequences == 1 else torch.empty(num_rows, dtype=torch.bool)
+        self.backward(Batch(tokens, resets, num_parts=num_batches))
 
     def backward(self, batch: Batch) -> tuple[BatchResult, Tensor]:
         """Compute the gradient of rank 0's whole batch. Only the result on rank 0 is meaningful.
@@ -205,14 +206,16 @@ class DataParallelStep(TrainingStep):
         The gradient has every rank's loss terms. The reported metrics are those of rank 0's rows.
         """
         if self._ranks.rank == 0:
-            self._ranks.send(_Step())
+            self._ranks.send(_Step(batch.num_parts))
         trained = [weights for weights in self.model.module.parameters() if weights.requires_grad]
         tokens = self._ranks.broadcast_(batch.tokens.contiguous())
         resets = None if batch.resets is None else self._ranks.broadcast_(batch.resets)
         for work in [dist.broadcast(weights.detach(), 0, async_op=True) for weights in self.model.module.parameters()]:
             work.wait()
+        rows = torch.arange(len(tokens)).view(batch.num_parts, -1)[:, self._rows].flatten()
+        own = batch._replace(tokens=tokens[rows], resets=None if resets is None else resets[rows])
         with _share_errors(self._ranks):
-            result, _ = super().backward(Batch(tokens, resets).select_rows(self._rows))
+            result, _ = super().backward(own)
         for weights in trained:
             weights.grad = torch.zeros_like(weights) if weights.grad is None else weights.grad.contiguous()
         gradients = self.model.gradients

@@ -12,7 +12,7 @@ from __future__ import annotations
 import gc
 import math
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -40,6 +40,9 @@ from spikemesh.notices import Code, Notice
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
+MAX_DATA_WAIT_S = 5.0
+"""A step makes do with fewer batches if a further one takes longer to download. An outage must not block the loop."""
+
 T = TypeVar("T")
 Floats = npt.NDArray[np.float32]
 
@@ -52,11 +55,13 @@ class Batch(NamedTuple):
             weight in every batch.
         resets: The rows [B] that start a new text, or None if no state is carried between steps.
         state: The state to continue from, or None for the initial state.
+        num_parts: The number of consecutive batches of a `BatchStream` that the rows are from.
     """
 
     tokens: Tensor
     resets: Tensor | None = None
     state: RecurrentState | None = None
+    num_parts: int = 1
 
     def select_rows(self, rows: slice) -> Batch:
         resets = None if self.resets is None else self.resets[rows]
@@ -117,19 +122,27 @@ class TrainingStep:
             gradient_norm=float(norm),
         )
 
-    def run_next(self, batches: BatchStream, lr: float) -> StepReport:
-        """Take one step on the next of the `batches`."""
-        tokens, resets = batches.read_batch()
+    def run_next(self, batches: BatchStream, lr: float, num_batches: int = 1) -> StepReport:
+        """Take one step on the next `num_batches`, which are at most `INTERLEAVE_STEPS`.
+
+        `lr` is the rate for one batch. It grows with the square root of their number, as the noise of their mean falls.
+        """
+        parts = [batches.read_batch()]
+        while len(parts) < num_batches and batches.wait_until_ready(MAX_DATA_WAIT_S):
+            parts.append(batches.read_batch())
+        tokens, resets = (torch.from_numpy(np.concatenate(arrays)) for arrays in zip(*parts, strict=True))
         carries_state = self.config.tbptt_sequences > 1
-        return self.run(Batch(torch.from_numpy(tokens), torch.from_numpy(resets) if carries_state else None), lr)
+        batch = Batch(tokens, resets if carries_state else None, num_parts=len(parts))
+        return self.run(batch, lr * math.sqrt(len(parts)))
 
     def backward(self, batch: Batch) -> tuple[BatchResult, Tensor]:
         """Store the gradient of the next batch in the module. Return its losses, and the gradient's norm."""
         # The optimizers allocate their moments in their first step, which comes after a graph has taken its memory.
         has_moments = any(optimizer.state for optimizer in self.optimizer.optimizers)
         self.model.headroom_bytes = self._temporary_bytes + (0 if has_moments else self._lasting_bytes)
-        result, norm = self.model.backward(batch._replace(state=self.carried_states[0]))
-        self.carried_states.append(result.state)
+        state = _join_states(list(self.carried_states)[: batch.num_parts])
+        result, norm = self.model.backward(batch._replace(state=state))
+        self.carried_states.extend(_split_state(result.state, batch.num_parts))
         return result, norm
 
     def reset(self) -> None:
@@ -220,19 +233,21 @@ class DeviceModel:
         resets = None if batch.resets is None else self.upload(batch.resets)
         batch = batch._replace(tokens=self.upload(batch.tokens), resets=resets)
         scale_tensor = batch.tokens.new_full((), scale, dtype=torch.float32)  # A graph would freeze a number.
-        eager = partial(self._run_pass, batch_size=batch_size)
-        fastest = self._choose_pass(eager, batch, scale_tensor)
+        fastest = self._choose_pass(self._run_pass, batch, scale_tensor)
 
-        loss = scale_tensor.new_zeros(())
+        zero = scale_tensor.new_zeros(())
+        loss = zero
         means: dict[str, Tensor] = {}
         carried: RecurrentState = []
         for start in range(0, batch_size, self.plan.micro_batch):
             rows = slice(start, start + self.plan.micro_batch)
-            run = eager if start and rows.stop > batch_size else fastest  # A shortcut is for one shape.
-            result = run(scale_tensor, *batch.select_rows(rows).list_tensors())
+            run = self._run_pass if start and rows.stop > batch_size else fastest  # A shortcut is for one shape.
+            micro_batch = batch.select_rows(rows)
+            share = len(micro_batch.tokens) / batch_size
+            result = run(share * scale_tensor, *micro_batch.list_tensors())
             # A replay overwrites its previous result, so none of its tensors may be kept.
-            loss = loss + result.loss
-            means |= {name: means.get(name, 0) + value for name, value in result.metrics.items()}
+            loss = loss.add(result.loss, alpha=share)
+            means |= {name: means.get(name, zero).add(value, alpha=share) for name, value in result.metrics.items()}
             if result.state:
                 carried = carried or [values.new_empty(batch_size, *values.shape[1:]) for values in result.state]
                 torch._foreach_copy_([values[rows] for values in carried], result.state)
@@ -240,15 +255,9 @@ class DeviceModel:
         return BatchResult(loss, means, carried or None)
 
     def _run_pass(
-        self,
-        scale: Tensor,
-        tokens: Tensor,
-        resets: Tensor | None,
-        *carried: Tensor,
-        batch_size: int,
-        is_compiled: bool = False,
+        self, scale: Tensor, tokens: Tensor, resets: Tensor | None, *carried: Tensor, is_compiled: bool = False
     ) -> BatchResult:
-        """Add the gradient of one micro-batch. The results are its shares of the means over the whole batch."""
+        """Add `scale` times the gradient of one micro-batch."""
         hooks = self.family.hooks
         state = list(carried) or None
         if state is not None and resets is not None:
@@ -257,14 +266,12 @@ class DeviceModel:
         compiling = compiled_blocks(self.module) if is_compiled else nullcontext()
         with self.autocast(), compiling, hooks.measure_pass(self.module) as metrics:
             nats, state, terms = objective(tokens, state)
-        share = len(tokens) / batch_size
         loss = nats.mean()
-        (sum(terms.values(), loss) * (share * scale)).backward()  # type: ignore[no-untyped-call]
+        (sum(terms.values(), loss) * scale).backward()  # type: ignore[no-untyped-call]
 
         metrics |= {f"{name.removesuffix('_loss')}_loss": term for name, term in terms.items()}
-        shares = {name: value.detach() * share for name, value in metrics.items()}
         state = None if state is None or resets is None else [values.detach() for values in state]
-        return BatchResult(loss.detach() * share, shares, state)
+        return BatchResult(loss.detach(), {name: value.detach() for name, value in metrics.items()}, state)
 
     def _choose_pass(self, eager: Pass, batch: Batch, scale: Tensor) -> Pass:
         """Return the fastest way to run the batch's first micro-batch that the plan allows, and that passes a trial."""
@@ -274,10 +281,11 @@ class DeviceModel:
             return eager
 
         # The trial needs a loss scale at which fp16 neither overflows nor underflows.
-        inputs = [scale.sqrt(), *batch.select_rows(slice(plan.micro_batch)).list_tensors()]
+        share = min(1.0, plan.micro_batch / len(batch.tokens))
+        inputs = [share * scale.sqrt(), *batch.select_rows(slice(plan.micro_batch)).list_tensors()]
         shapes = [None if values is None else values.shape for values in inputs]
         addresses = [values.data_ptr() for values in self.module.parameters()]
-        key = plan, len(batch.tokens), shapes, addresses
+        key = plan, shapes, addresses
         if key != self._shortcut_key:
             self.release()
             try:
@@ -387,6 +395,21 @@ class DeviceModel:
         if self.plan.device == "cuda" and x.is_cpu:
             x = x.pin_memory()
         return x.to(self.plan.device, non_blocking=self.plan.device == "cuda")
+
+
+def _join_states(states: Sequence[RecurrentState | None]) -> RecurrentState | None:
+    """Return the state of a batch that has the rows of several. The initial state is zero."""
+    known = next((state for state in states if state is not None), None)
+    if known is None or len(states) == 1:
+        return known
+    filled = [state or [torch.zeros_like(values) for values in known] for state in states]
+    return [torch.cat(parts) for parts in zip(*filled, strict=True)]
+
+
+def _split_state(state: RecurrentState | None, num_parts: int) -> list[RecurrentState | None]:
+    if state is None:
+        return [None] * num_parts
+    return [list(part) for part in zip(*(values.chunk(num_parts) for values in state), strict=True)]
 
 
 def _wait_for(x: Tensor) -> Tensor:

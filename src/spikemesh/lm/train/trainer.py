@@ -260,9 +260,9 @@ class Trainer(LocalModel):
         lr = self.train_config.compute_lr(progress, self._last_lr)
         randomness = seeded_step(self._seed, self.learner.step) if self._is_repeatable else nullcontext()
         with self.sharing.stepping(), randomness:
-            report = self.step.run_next(self.batches, lr)
+            report = self.step.run_next(self.batches, lr, self.learner.batches_per_step)
         self._last_lr = lr
-        self._round_lr += lr
+        self._round_lr += report.learning_rate or 0.0
         return report
 
     # --- What the learner needs. See `LocalModel`.

@@ -15,6 +15,7 @@ from spikemesh.public.fragments import split_model
 from spikemesh.public.guest.guest import Guest, describe_wait_for_approval
 from spikemesh.public.guest.sending import DelayMeter, FragmentSender
 from spikemesh.public.guest.state import Obstacle, Training, Waiting
+from spikemesh.public.guest.step_size import StepSizer
 from spikemesh.public.limits import get_max_update_tokens
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.reasons import describe_pause
@@ -51,6 +52,8 @@ class GuestRounds(RoundPolicy):
         self._publishing_start_s = guest.node.clock.monotonic_s()
         self._publishing_s = 0.0
         self._delay_meter = DelayMeter(guest.num_fragments)
+        self._sizer = StepSizer()
+        self._num_workers = 1
         self._num_pending = 0
         self._reason_for_loss = Rejection.NOT_SAVED  # Why the weights may lack work that was not sent.
 
@@ -77,6 +80,9 @@ class GuestRounds(RoundPolicy):
 
     def is_publishing_overdue(self, learner: Learner) -> bool:
         return self._node.clock.monotonic_s() - self._publishing_start_s >= MAX_LAG * self._guest.round_s
+
+    def count_batches_per_step(self) -> int:
+        return self._sizer.num_batches
 
     def find_wait(self, learner: Learner) -> Wait | None:
         """Wait while there is an obstacle, or if one more step would probably not be credited."""
@@ -117,6 +123,7 @@ class GuestRounds(RoundPolicy):
         self, learner: Learner, snapshot: RoundSnapshot, records: RecordSet, save_state: SaveState
     ) -> RoundResult:
         save_state(None)  # A state from the last stop holds the changes that are about to be sent.
+        self._num_workers = snapshot.participation.num_workers
         compress = partial(self._sender.compress, learner.outer, index=self._due_index, max_bytes=self._guest.max_bytes)
         return learner.compute_update(snapshot, compress)
 
@@ -137,6 +144,7 @@ class GuestRounds(RoundPolicy):
     def note_step(self, duration_s: float, num_tokens: int) -> None:
         self._step_s = duration_s
         self._guest.note_step(num_tokens)
+        self._sizer.count_step()
         self._delay_meter.count_step(self._num_pending)
 
     def note_due(self, learner: Learner) -> bool:
@@ -145,6 +153,7 @@ class GuestRounds(RoundPolicy):
         is_last = self._due_index == self.num_fragments - 1
         if is_last:
             self._delay_meter.end_round()
+            self._sizer.end_round(self._num_workers, self._step_s)
         return is_last
 
     def note_discard(self) -> None:

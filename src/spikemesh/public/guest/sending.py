@@ -29,6 +29,9 @@ if TYPE_CHECKING:
 
 MAX_MOMENTUM = 0.6
 """With 32 guests, 0.7 gained nothing."""
+MIN_MOMENTUM_WORKERS = 2.4
+"""A smaller swarm has the momentum of this many workers, which is 0.25. A lone guest would otherwise fall back by a
+whole round until its aggregate arrives."""
 
 STATE_KEY = "fragments.sent_at_tokens"
 
@@ -115,7 +118,7 @@ def extract_signs(outer: OuterOptimizer, span: slice, selection: Selection, mome
 
 def compute_guest_momentum(num_workers: int, num_rounds: int) -> float:
     """Compute the momentum of a guest. It also stands in for the last update, until its aggregate has arrived."""
-    return min(compute_momentum(1.0, num_workers, num_rounds), MAX_MOMENTUM)
+    return min(compute_momentum(1.0, max(num_workers, MIN_MOMENTUM_WORKERS), num_rounds), MAX_MOMENTUM)
 
 
 class DelayMeter:

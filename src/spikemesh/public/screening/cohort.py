@@ -120,7 +120,7 @@ def weigh(cohort: Cohort, mean_speed: float, tensor_spans: Sequence[slice], secr
         multipliers = [LrMultiplier(tensor_spans[index], factors[index]) for index in scaled]
         delta = Clipped(TimesLr(submitted.delta, multipliers), MAX_VALUE_RATIO * max_rms)
         factor = math.sqrt(min(1.0, cohort.get_tokens(key) / mean_speed)) / num_copies
-        shares[key] = Share(delta, factor, rms)
+        shares[key] = Share(delta, factor, rms, factors * np.sqrt(measurement.squares))
     return shares
 
 

@@ -4,8 +4,8 @@ A score shows only that an update starts downhill. This test also notices one th
 beside a true gradient. Honest training raises the loss too, for example when the learning rate goes up. But then all
 updates share the blame, and the aggregate is published with a shorter step.
 
-Shape letters: A is the number of trainable parameters, P that in a fragment, and S the number of sequences or batches
-in a sample.
+Shape letters: A is the number of trainable parameters, P that in a fragment, and T that of its tensors. K is the number
+of updates, and S that of the sequences or batches in a sample.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from spikemesh.errors import SpikemeshError
 from spikemesh.public.screening.model import Losses, ScreeningModel
 from spikemesh.public.screening.outer_step import Aggregate
 from spikemesh.public.screening.scores import measure
-from spikemesh.public.screening.vectors import Masked, Moved, Part, TimesLr, WeightedSum
+from spikemesh.public.screening.vectors import Floats, Masked, Moved, Part, TimesLr, WeightedSum
 from spikemesh.utils.coordinates import Vector
 from spikemesh.utils.coordinates.arrays import to_numpy
 
@@ -48,11 +48,17 @@ MAX_HONEST_SIZE_RATIO = 3.0
 
 
 class Share(NamedTuple):
-    """What one key adds to an aggregate: its clipped delta [P] times `factor`. `rms` is that of the delta alone."""
+    """What one key adds to an aggregate: its clipped delta [P] times `factor`.
+
+    Attributes:
+        rms: The root mean square of the delta alone.
+        norms: The norm [T] of each of its tensors.
+    """
 
     delta: Vector
     factor: float
     rms: float
+    norms: Floats
 
     @property
     def size(self) -> float:
@@ -102,21 +108,22 @@ class LossTest:
     Attributes:
         span: The coordinates of the fragment that the aggregates change.
         num_fragments: The number of fragments in a round.
-        compute_aggregate: Turns the sum [P] of some updates into an aggregate, whose step is multiplied by the given
-            length.
+        compute_aggregate: Turns the sum [P] of some updates and their norms [K, T] into an aggregate, whose step is
+            multiplied by the given length.
     """
 
     model: ScreeningModel
     theta: Vector
     span: slice
     num_fragments: int
-    compute_aggregate: Callable[[Vector, float], Aggregate]
+    compute_aggregate: Callable[[Vector, Floats, float], Aggregate]
 
     def try_aggregate(self, shares: Mapping[bytes, Share], *, boost: float = 1.0, length: float = 1.0) -> Trial:
         """Build the aggregate of the `shares`, each times `boost`, and measure it."""
         deltas = [share.delta for share in shares.values()]
         factors = [boost * share.factor for share in shares.values()]
-        return self.measure(self.compute_aggregate(WeightedSum(deltas, factors), length))
+        norms = np.stack([factor * share.norms for factor, share in zip(factors, shares.values(), strict=True)])
+        return self.measure(self.compute_aggregate(WeightedSum(deltas, factors), norms, length))
 
     def measure(self, aggregate: Aggregate) -> Trial:
         """Measure an aggregate on a fresh sample."""

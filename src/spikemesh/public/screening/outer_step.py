@@ -6,12 +6,14 @@
 
 A few directions of a matrix dominate the mean, because each guest finds them alone. What only many guests can find
 together is small beside them. Orthogonalizing gives all directions the same size, as Muon does for a gradient (IsoLoCo,
-arXiv 2607.03011). The *remainder* is error feedback (Stich et al. 2018). The guests supply the momentum (see
-`diloco.outer.step`), so the aggregator keeps none.
+arXiv 2607.03011). The outer learning rate makes the step about as long as one guest's update, however much the guests
+agree (see `count_independent_workers`). The *remainder* is error feedback (Stich et al. 2018). The guests supply the
+momentum (see `diloco.outer.step`), so the aggregator keeps none.
 
 Each value of the mean and of the remainder is divided by its learning-rate multiplier, as in a guest's update.
 
-Shape letters: P is the number of parameters in a fragment, and R and C are the rows and columns of a matrix.
+Shape letters: P is the number of parameters in a fragment, T that of its tensors, and K that of the updates. R and C
+are the rows and columns of a matrix.
 """
 
 from __future__ import annotations
@@ -29,13 +31,10 @@ from spikemesh.public.fragments import Fragment
 from spikemesh.public.screening.model import Calculate, calculate_with_numpy
 from spikemesh.public.screening.short_vector import ShortVector
 from spikemesh.public.screening.vectors import Floats, TimesLr
-from spikemesh.swarm.codec import DENSE, QuantizedDelta, TiledTopK, compress, encode_tiles
-from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, iter_tiles, iter_tiles_of, multiply_by_lr
+from spikemesh.swarm.codec import DENSE, QuantizedDelta, TiledTopK, compress, encode_tiles, sum_squares
+from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, iter_tiles, multiply_by_lr
 from spikemesh.utils.coordinates.arrays import NUMPY, Arrays, to_numpy
 from spikemesh.utils.files.scratch import Blob
-
-WORKERS_EXPONENT = 0.45
-"""The outer learning rate grows with this power of the number of workers. Noise alone would allow the square root."""
 
 MAX_PLAIN_OUTER_LR = 1.6
 """The limit for other tensors than matrices. A gain that every guest corrects in full would oscillate from 2 on."""
@@ -53,20 +52,40 @@ MAX_DELAY = 2.0
 MIN_MATRIX_SIDE = 16
 """A tensor with a shorter side, such as the kernel of a convolution per channel, is not treated as a matrix."""
 
+MIN_PRODUCTS = 0.01
+"""If one update dominates the others more than this, rounding would decide their correlation."""
+
 DAMPING = 1e-3
 """Directions with less than this fraction of the mean energy stay small. They hold only rounding errors."""
+
+
+def count_independent_workers(num_workers: float, norms: Floats, total_norm: float) -> float:
+    """Return how many uncorrelated updates have a mean as short as that of `num_workers` like these (Kish 1965).
+
+    Guests agree if each finds a change alone, and above all if they undo a step that has overshot. A learning rate that
+    followed their plain number would turn that into a longer step, and so make the oscillation grow.
+
+    Args:
+        norms: The norms [K] of one tensor in this aggregator's updates.
+        total_norm: The norm of their sum.
+    """
+    squares = float(norms @ norms)
+    products = float(norms.sum()) ** 2 - squares  # That is what their sum would gain if they were parallel.
+    correlation = (total_norm**2 - squares) / products if products > MIN_PRODUCTS * squares else 0.0
+    return num_workers / (1 + (num_workers - 1) * min(max(correlation, 0.0), 1.0))
 
 
 def compute_outer_lr(num_workers: float, delay: float = 0.0) -> float:
     """Return the outer learning rate. More workers average out more noise, so they can take longer steps.
 
     Args:
+        num_workers: The result of `count_independent_workers`.
         delay: For how many rounds guests train on before they have merged an aggregate. They correct the same errors
             again in that time, so long steps would overshoot.
     """
     delay = min(max(MIN_DELAY, delay), MAX_DELAY)
     stable_lr = LATE_OUTER_LR * (INHERENT_DELAY + 1) / (INHERENT_DELAY + delay)
-    return min(math.pow(num_workers, WORKERS_EXPONENT), stable_lr)
+    return min(math.sqrt(num_workers), stable_lr)
 
 
 def orthogonalize(matrix: Floats, arrays: Arrays = NUMPY) -> Floats:
@@ -130,6 +149,7 @@ class OuterStep:
     def compute_aggregate(
         self,
         total: Vector,
+        norms: Floats,
         length: float = 1.0,
         *,
         previous: Vector | None,
@@ -142,6 +162,7 @@ class OuterStep:
 
         Args:
             total: The sum [P] of this aggregator's updates.
+            norms: The norm [K, T] of each tensor in each term of that sum.
             length: Multiplies the step and `previous`.
             previous: The remainder [P] after the last aggregate, which stays unchanged. None stands for zeros.
             num_workers: The number of workers in the whole run.
@@ -149,7 +170,7 @@ class OuterStep:
             delay: See `compute_outer_lr`.
             lr_factor: Multiplies only the step. See `compute_lr_factor`.
         """
-        step = self.calculate(partial(self._compute_step, total, lr_factor * length, num_workers, delay))
+        step = self.calculate(partial(self._compute_step, total, norms, lr_factor * length, num_workers, delay))
         remainder = np.zeros_like(step) if previous is None else to_numpy(previous)
         remainder *= np.float32(length)
         remainder += step
@@ -159,30 +180,24 @@ class OuterStep:
         kept = ShortVector.from_vector(remainder)
         return Aggregate(delta, change, TimesLr(step, self.lr_multipliers), kept, length)
 
-    def _compute_step(self, total: Vector, length: float, num_workers: float, delay: float, arrays: Arrays) -> Floats:
+    def _compute_step(
+        self, total: Vector, norms: Floats, length: float, num_workers: float, delay: float, arrays: Arrays
+    ) -> Floats:
         """Return the mean [P] with each matrix orthogonalized, times `length` and the outer learning rates."""
         step = to_numpy(total, arrays)  # Whole tiles are the cheapest to add up.
-        step *= np.float32(length / num_workers)
-        matrix_lr = compute_outer_lr(num_workers, delay)
-        plain_lr = min(compute_outer_lr(num_workers), MAX_PLAIN_OUTER_LR)  # Lowering it for late aggregates did harm.
-        for span, matrix_shape in self._iter_parts():
-            if matrix_shape is None:
-                step[span] *= np.float32(plain_lr)
-            else:
-                np.multiply(orthogonalize(step[span].reshape(matrix_shape), arrays).ravel(), matrix_lr, out=step[span])
-        return step
-
-    def _iter_parts(self) -> Iterator[tuple[slice, tuple[int, ...] | None]]:
-        """Yield the coordinates of each matrix with its shape, and those of each other tile with None."""
-        for spec, span in zip(self.fragment.tensors, self.fragment.tensor_spans, strict=True):
+        for spec, span, tensor_norms in zip(self.fragment.tensors, self.fragment.tensor_spans, norms.T, strict=True):
+            values = step[span]
+            total_norm = math.sqrt(sum(sum_squares(values[tile]) for tile in iter_tiles(len(values))))
+            num_independent = count_independent_workers(num_workers, tensor_norms, total_norm)
             shape = spec.shape[-2:]
             if len(shape) == 2 and min(shape) >= MIN_MATRIX_SIDE and not spec.masked:
-                size = math.prod(shape)
-                for first in range(span.start, span.stop, size):
-                    yield slice(first, first + size), shape
-            else:
-                for tile in iter_tiles_of(span):
-                    yield tile, None
+                for matrix in values.reshape(-1, *shape):
+                    matrix[:] = orthogonalize(matrix, arrays)
+                outer_lr = compute_outer_lr(num_independent, delay)
+            else:  # Lowering this rate for late aggregates did harm.
+                outer_lr = min(compute_outer_lr(num_independent), MAX_PLAIN_OUTER_LR)
+            values *= np.float32(length * outer_lr / num_workers)
+        return step
 
     def _extract_tiles(self, remainder: Floats, change: Floats, fraction: float) -> Iterator[QuantizedDelta]:
         """Move the largest values of `remainder` [P] to `change` [P], and yield them in tiles of the whole model.
