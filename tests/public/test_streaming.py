@@ -119,6 +119,12 @@ async def test_fragments_take_turns_and_each_token_counts_once(
     assert model.compute_loss(founder.ledger.materialize(founder.ledger.replica.accumulator)) < 1
 
 
+async def test_only_fast_guests_are_told_to_combine_batches(mesh: Mesh, model: QuadraticModel, tmp_path: Path) -> None:
+    _, guests = await start(mesh, model, tmp_path, steps_s=(ROUND_S / 40, ROUND_S / 40, ROUND_S / 40, ROUND_S / 8))
+    await mesh.clock.sleep(8 * ROUND_S)
+    assert [guest.trainer.learner.batches_per_step for guest in guests] == [2, 2, 2, 1]
+
+
 @pytest.mark.parametrize("step_s", [1.5 * INTERVAL_S, 1.7 * ROUND_S])
 async def test_guest_with_long_steps_sends_every_fragment(
     mesh: Mesh, model: QuadraticModel, tmp_path: Path, step_s: float

@@ -107,7 +107,8 @@ class Task:
         return self.make_worker(self.corpus.train_text, 0)
 
     def make_worker(self, text: Text, index: int) -> Trainer:
-        micro_batch = MAX_MICRO_BATCH if self.device == "cpu" else MAX_GPU_MICRO_BATCH
+        max_micro_batch = MAX_MICRO_BATCH if self.device == "cpu" else MAX_GPU_MICRO_BATCH
+        micro_batch = min(self.train_config.batch_size, max_micro_batch)
         uses_adafactor = index < self.num_adafactor_workers
         plan = DevicePlan(
             device=self.device,

@@ -118,10 +118,10 @@ dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=rank, world_size=2
 ranks = Ranks()
 step = DataParallelStep(ranks, make_model(8.0, micro_batch=2), TRAIN)
 if rank == 0:
-    batch = Batch(torch.cat([torch.from_numpy(draw(np.random.default_rng(seed))) for seed in range(2)]), num_parts=2)
-    result, _ = step.backward(batch)
+    batches = [Batch(torch.from_numpy(draw(np.random.default_rng(seed)))) for seed in range(2)]
+    result, _ = step.backward(*batches)
     alone = make_model(8.0)
-    expected, _ = alone.backward(batch)
+    expected, _ = alone.backward(Batch(torch.cat([batch.tokens for batch in batches])))
     torch.testing.assert_close([result.loss, *step.model.gradients], [expected.loss, *alone.gradients])
     torch.testing.assert_close(result.metrics, expected.metrics, rtol=0.2, atol=0.1)
     print("equal", flush=True)

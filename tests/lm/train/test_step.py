@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from spikemesh.errors import DataError
 from spikemesh.lm.data import TokenizedText, sample_batch
 from spikemesh.lm.data.documents import Bytes, ConcatenatedText
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
@@ -75,12 +76,18 @@ def test_a_step_on_several_batches_continues_their_texts_and_raises_the_learning
     assert combined.run_next(batches, 0.01, 4).learning_rate == pytest.approx(0.02)
 
 
-def test_a_step_does_not_wait_out_an_outage_for_further_batches(
-    make_trainer: Callable[..., Trainer], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_a_step_makes_do_without_further_batches_that_are_late_or_missing(
+    make_trainer: Callable[..., Trainer], monkeypatch: pytest.MonkeyPatch, is_missing: bool
 ) -> None:
+    def wait_until_ready(timeout_s: float | None = None) -> bool:
+        if timeout_s is not None and is_missing:
+            raise DataError("the file is gone.")
+        return timeout_s is None and wait()
+
     trainer = make_trainer()
     wait = trainer.batches.wait_until_ready
-    monkeypatch.setattr(trainer.batches, "wait_until_ready", lambda timeout_s=None: timeout_s is None and wait())
+    monkeypatch.setattr(trainer.batches, "wait_until_ready", wait_until_ready)
     report = trainer.step.run_next(trainer.batches, 0.01, 4)
     assert report.num_tokens == trainer.train_config.batch_size * trainer.train_config.seq_len
     assert report.learning_rate == 0.01

@@ -107,9 +107,9 @@ def test_late_aggregates_shorten_the_steps_of_a_large_swarm_but_not_of_a_lone_gu
     assert compute_outer_lr(1, delay) == 1
 
 
-def compute_step_alone(outer: OuterStep, total: Floats, **options: Any) -> Aggregate:
-    """Take a step with a single update, from which the aggregator must assume that all workers are independent."""
-    norms = np.array([[np.linalg.norm(total[span]) for span in outer.fragment.tensor_spans]])
+def compute_independent_step(outer: OuterStep, total: Floats, **options: Any) -> Aggregate:
+    """Take a step with two updates that do not agree at all, so that all workers count as independent."""
+    norms = np.array([[np.linalg.norm(total[span]) for span in outer.fragment.tensor_spans]] * 2)
     return outer.compute_aggregate(total, norms, **options)
 
 
@@ -121,6 +121,10 @@ def test_one_aggregator_estimates_how_much_shorter_the_mean_of_all_guests_is(num
     own = sizes * updates[:num_own]
     estimate = count_independent_workers(16, np.linalg.norm(own, axis=1), float(np.linalg.norm(own.sum(0))))
     assert estimate == pytest.approx(np.mean(updates**2) / np.mean(updates.mean(0) ** 2), rel=0.05)
+
+
+def test_one_update_alone_does_not_make_a_large_swarm_independent() -> None:
+    assert 8 < count_independent_workers(200, np.ones(1, np.float32), total_norm=1.0) < 40
 
 
 def test_updates_that_cancel_do_not_raise_the_learning_rate() -> None:
@@ -162,7 +166,7 @@ def test_the_aggregates_and_the_remainder_add_up_to_the_steps(num_workers: int, 
     published = np.zeros(SIZE)
     for seed in range(5):
         mean = draw(seed, SIZE) * np.linspace(0.002, 0.01, SIZE, dtype=np.float32)  # Each block has its own norm.
-        aggregate = compute_step_alone(
+        aggregate = compute_independent_step(
             outer, num_workers * mean, previous=remainder, num_workers=num_workers, fraction=fraction
         )
         remainder = aggregate.remainder
@@ -179,7 +183,7 @@ def test_the_aggregates_and_the_remainder_add_up_to_the_steps(num_workers: int, 
 def test_a_tensor_with_a_low_learning_rate_gets_its_share_of_an_aggregate() -> None:
     outer = make_outer([make_spec("gains", 4096)], [LrMultiplier(slice(0, 2048), 0.02)])
     aggregate = to_dense(
-        compute_step_alone(outer, 0.01 * draw(0, 4096), previous=None, num_workers=1, fraction=0.25).delta, 4096
+        compute_independent_step(outer, 0.01 * draw(0, 4096), previous=None, num_workers=1, fraction=0.25).delta, 4096
     )
     assert np.count_nonzero(aggregate[:2048]) == pytest.approx(512, rel=0.15)
 
@@ -189,7 +193,9 @@ def test_frozen_tensors_never_change() -> None:
     outer = make_outer(multipliers=[LrMultiplier(frozen, 0.0)])
     remainder = None
     for seed in range(3):
-        aggregate = compute_step_alone(outer, 0.01 * draw(seed, SIZE), previous=remainder, num_workers=4, fraction=0.45)
+        aggregate = compute_independent_step(
+            outer, 0.01 * draw(seed, SIZE), previous=remainder, num_workers=4, fraction=0.45
+        )
         remainder = aggregate.remainder
         changes = to_dense(aggregate.delta, SIZE)
         assert changes.any() and not changes[frozen].any()
@@ -197,7 +203,9 @@ def test_frozen_tensors_never_change() -> None:
 
 def test_a_step_beyond_the_range_of_a_delta_waits_in_the_remainder() -> None:
     outer = make_outer([make_spec("gains", 64)])
-    aggregate = compute_step_alone(outer, np.full(64, 100, np.float32), previous=None, num_workers=1, fraction=1.0)
+    aggregate = compute_independent_step(
+        outer, np.full(64, 100, np.float32), previous=None, num_workers=1, fraction=1.0
+    )
     np.testing.assert_allclose(to_dense(aggregate.delta, 64) + aggregate.remainder[:], 100, rtol=1e-5)
 
 
@@ -207,8 +215,10 @@ def test_tiles_and_files_do_not_change_the_steps(monkeypatch: pytest.MonkeyPatch
     size = outer.num_coordinates
 
     def add_up_steps() -> np.ndarray:
-        first = compute_step_alone(outer, 0.01 * draw(0, size), previous=None, num_workers=4, fraction=0.15)
-        second = compute_step_alone(outer, 0.01 * draw(1, size), previous=first.remainder, num_workers=4, fraction=0.15)
+        first = compute_independent_step(outer, 0.01 * draw(0, size), previous=None, num_workers=4, fraction=0.15)
+        second = compute_independent_step(
+            outer, 0.01 * draw(1, size), previous=first.remainder, num_workers=4, fraction=0.15
+        )
         return to_dense(first.delta, size) + to_dense(second.delta, size) + second.remainder[:]
 
     expected = add_up_steps()

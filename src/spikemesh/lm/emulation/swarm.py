@@ -432,7 +432,7 @@ class Swarm:
         estimates = {volunteer: ProgressEstimate(config.round_tokens) for volunteer in self.volunteers}
         for member in members:
             estimates[member].num_workers = len(members)
-        num_steps = 0
+        num_batches = 0
 
         while estimates:
             volunteer = min(estimates, key=lambda volunteer: volunteer.time + volunteer.step_duration)
@@ -441,8 +441,8 @@ class Swarm:
             if volunteer.num_tokens >= config.budget_tokens or volunteer.time >= volunteer.stop_time:
                 del estimates[volunteer]
                 continue
-            num_steps += 1
-            if num_steps > MAX_SLOWDOWN * config.num_steps:
+            num_batches += volunteer.worker.learner.batches_per_step
+            if num_batches > MAX_SLOWDOWN * config.num_steps:
                 raise Stalled("the aggregators use hardly any updates")
 
             estimate = estimates[volunteer]

@@ -193,29 +193,25 @@ class DataParallelStep(TrainingStep):
         super().reset()
 
     def follow(self, num_batches: int) -> None:
-        """On a rank other than 0, receive a batch and contribute to its gradient."""
+        """On a rank other than 0, receive the batches of a step and contribute to their gradient."""
         config = self.config
-        num_rows = num_batches * config.batch_size
-        tokens = torch.empty(num_rows, config.seq_len + 1, dtype=torch.int64)
-        resets = None if config.tbptt_sequences == 1 else torch.empty(num_rows, dtype=torch.bool)
-        self.backward(Batch(tokens, resets, num_parts=num_batches))
+        tokens = torch.empty(config.batch_size, config.seq_len + 1, dtype=torch.int64)
+        resets = None if config.tbptt_sequences == 1 else torch.empty(config.batch_size, dtype=torch.bool)
+        self.backward(*[Batch(tokens, resets)] * num_batches)
 
-    def backward(self, batch: Batch) -> tuple[BatchResult, Tensor]:
-        """Compute the gradient of rank 0's whole batch. Only the result on rank 0 is meaningful.
+    def backward(self, *batches: Batch) -> tuple[BatchResult, Tensor]:
+        """Compute the gradient of rank 0's whole batches. Only the result on rank 0 is meaningful.
 
         The gradient has every rank's loss terms. The reported metrics are those of rank 0's rows.
         """
         if self._ranks.rank == 0:
-            self._ranks.send(_Step(batch.num_parts))
+            self._ranks.send(_Step(len(batches)))
         trained = [weights for weights in self.model.module.parameters() if weights.requires_grad]
-        tokens = self._ranks.broadcast_(batch.tokens.contiguous())
-        resets = None if batch.resets is None else self._ranks.broadcast_(batch.resets)
+        own = [self._share(batch) for batch in batches]
         for work in [dist.broadcast(weights.detach(), 0, async_op=True) for weights in self.model.module.parameters()]:
             work.wait()
-        rows = torch.arange(len(tokens)).view(batch.num_parts, -1)[:, self._rows].flatten()
-        own = batch._replace(tokens=tokens[rows], resets=None if resets is None else resets[rows])
         with _share_errors(self._ranks):
-            result, _ = super().backward(own)
+            result, _ = super().backward(*own)
         for weights in trained:
             weights.grad = torch.zeros_like(weights) if weights.grad is None else weights.grad.contiguous()
         gradients = self.model.gradients
@@ -223,3 +219,9 @@ class DataParallelStep(TrainingStep):
         for work in [dist.reduce(values.mul_(share), 0, async_op=True) for values in (result.loss, *gradients)]:
             work.wait()
         return result, nn.utils.get_total_norm(gradients)
+
+    def _share(self, batch: Batch) -> Batch:
+        """Return this rank's rows of rank 0's batch."""
+        tokens = self._ranks.broadcast_(batch.tokens.clone(memory_format=torch.contiguous_format))
+        resets = None if batch.resets is None else self._ranks.broadcast_(batch.resets.clone())
+        return Batch(tokens, resets).select_rows(self._rows)

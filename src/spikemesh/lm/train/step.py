@@ -13,7 +13,7 @@ import gc
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 
 from spikemesh.diloco.outer.result import StepReport
-from spikemesh.errors import InsufficientMemory
+from spikemesh.errors import InsufficientMemory, SpikemeshError
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS, BatchStream
 from spikemesh.lm.family import Family
 from spikemesh.lm.tokenizer import Tokens
@@ -40,7 +40,7 @@ from spikemesh.notices import Code, Notice
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
-MAX_DATA_WAIT_S = 5.0
+MAX_DATA_WAIT_S = 1.0
 """A step makes do with fewer batches if a further one takes longer to download. An outage must not block the loop."""
 
 T = TypeVar("T")
@@ -55,13 +55,11 @@ class Batch(NamedTuple):
             weight in every batch.
         resets: The rows [B] that start a new text, or None if no state is carried between steps.
         state: The state to continue from, or None for the initial state.
-        num_parts: The number of consecutive batches of a `BatchStream` that the rows are from.
     """
 
     tokens: Tensor
     resets: Tensor | None = None
     state: RecurrentState | None = None
-    num_parts: int = 1
 
     def select_rows(self, rows: slice) -> Batch:
         resets = None if self.resets is None else self.resets[rows]
@@ -89,16 +87,17 @@ class TrainingStep:
         self._lasting_bytes = estimate_moment_bytes(model.family, config, adafactor=model.plan.adafactor)
         self._lasting_bytes += model.family.hooks.estimate_carried_bytes(config)
 
-    def run(self, batch: Batch, lr: float) -> StepReport:
+    def run(self, batch: Batch, lr: float, further: Sequence[Batch] = ()) -> StepReport:
         """Take one step. The reported loss is the cross-entropy in nats per byte, and further terms are metrics.
 
         Args:
             lr: The learning rate. It follows the progress of the whole run, and not this worker's number of steps.
+            further: The batches that follow, if the step should use their gradients too.
         """
         family = self.model.family
         module = self.model.module
         with family.measure(module) as metrics:
-            result, norm = self.backward(batch)
+            result, norm = self.backward(batch, *further)
             if math.isfinite(norm):
                 # `clip_grads_with_norm_` would copy this factor to the device, and multiply by it even if it is 1.
                 factor = float(self.config.grad_clip / (norm + 1e-6))
@@ -109,7 +108,10 @@ class TrainingStep:
             module.zero_grad()
         metrics |= {name: value.item() for name, value in result.metrics.items()}
 
-        targets = batch.tokens[:, 1:].numpy()
+        if further:
+            metrics["batches_per_step"] = 1 + len(further)
+
+        targets = np.concatenate([each.tokens[:, 1:].numpy() for each in (batch, *further)])
         num_bytes = family.tokenizer.count_bytes(targets)
         loss_per_byte = result.loss.item() * targets.size / max(1, num_bytes)
         loss = None if np.all(targets < 0) else loss_per_byte  # A batch may hold nothing but prompts.
@@ -127,22 +129,40 @@ class TrainingStep:
 
         `lr` is the rate for one batch. It grows with the square root of their number, as the noise of their mean falls.
         """
-        parts = [batches.read_batch()]
-        while len(parts) < num_batches and batches.wait_until_ready(MAX_DATA_WAIT_S):
-            parts.append(batches.read_batch())
-        tokens, resets = (torch.from_numpy(np.concatenate(arrays)) for arrays in zip(*parts, strict=True))
-        carries_state = self.config.tbptt_sequences > 1
-        batch = Batch(tokens, resets if carries_state else None, num_parts=len(parts))
-        return self.run(batch, lr * math.sqrt(len(parts)))
 
-    def backward(self, batch: Batch) -> tuple[BatchResult, Tensor]:
-        """Store the gradient of the next batch in the module. Return its losses, and the gradient's norm."""
+        def read() -> Batch:
+            tokens, resets = batches.read_batch()
+            return Batch(torch.from_numpy(tokens), torch.from_numpy(resets) if carries_state else None)
+
+        carries_state = self.config.tbptt_sequences > 1
+        first = read()
+        further: list[Batch] = []
+        with suppress(SpikemeshError):  # The loop gets the dataset's error again before its next step, and can pause.
+            while 1 + len(further) < num_batches and batches.wait_until_ready(MAX_DATA_WAIT_S):
+                further.append(read())
+        return self.run(first, lr * math.sqrt(1 + len(further)), further)
+
+    def backward(self, *batches: Batch) -> tuple[BatchResult, Tensor]:
+        """Store the mean gradient of the next batches in the module. Return their losses, and the gradient's norm."""
         # The optimizers allocate their moments in their first step, which comes after a graph has taken its memory.
         has_moments = any(optimizer.state for optimizer in self.optimizer.optimizers)
         self.model.headroom_bytes = self._temporary_bytes + (0 if has_moments else self._lasting_bytes)
-        state = _join_states(list(self.carried_states)[: batch.num_parts])
-        result, norm = self.model.backward(batch._replace(state=state))
-        self.carried_states.extend(_split_state(result.state, batch.num_parts))
+        results: list[BatchResult] = []
+
+        def accumulate(scale: float) -> BatchResult:
+            results.clear()
+            for index, batch in enumerate(batches):
+                if index:  # The plan has room for only one more state. A rare repetition starts from the initial one.
+                    self.carried_states[index - 1] = None
+                results.append(
+                    self.model.accumulate_gradients(
+                        batch._replace(state=self.carried_states[index]), scale / len(batches)
+                    )
+                )
+            return _average(results)
+
+        result, norm = self.model.backward_with(accumulate)
+        self.carried_states.extend(each.state if math.isfinite(norm) else None for each in results)
         return result, norm
 
     def reset(self) -> None:
@@ -210,9 +230,13 @@ class DeviceModel:
         Raises:
             SpikemeshError: The gradient was not finite for many batches in a row.
         """
+        return self.backward_with(partial(self.accumulate_gradients, batch))
+
+    def backward_with(self, accumulate: Callable[[float], BatchResult]) -> tuple[BatchResult, Tensor]:
+        """Like `backward`, with a function that takes the loss scale, and calls `accumulate_gradients`."""
         scale = self.loss_scale.value
         while True:
-            loss, metrics, state = self.run_within_memory(partial(self.accumulate_gradients, batch, scale))
+            loss, metrics, state = self.run_within_memory(partial(accumulate, scale))
             gradients = self.gradients
             if scale != 1:
                 torch._foreach_div_(gradients, scale)
@@ -233,21 +257,19 @@ class DeviceModel:
         resets = None if batch.resets is None else self.upload(batch.resets)
         batch = batch._replace(tokens=self.upload(batch.tokens), resets=resets)
         scale_tensor = batch.tokens.new_full((), scale, dtype=torch.float32)  # A graph would freeze a number.
-        fastest = self._choose_pass(self._run_pass, batch, scale_tensor)
+        eager = partial(self._run_pass, batch_size=batch_size)
+        fastest = self._choose_pass(eager, batch, scale_tensor)
 
-        zero = scale_tensor.new_zeros(())
-        loss = zero
+        loss = scale_tensor.new_zeros(())
         means: dict[str, Tensor] = {}
         carried: RecurrentState = []
         for start in range(0, batch_size, self.plan.micro_batch):
             rows = slice(start, start + self.plan.micro_batch)
-            run = self._run_pass if start and rows.stop > batch_size else fastest  # A shortcut is for one shape.
-            micro_batch = batch.select_rows(rows)
-            share = len(micro_batch.tokens) / batch_size
-            result = run(share * scale_tensor, *micro_batch.list_tensors())
+            run = eager if start and rows.stop > batch_size else fastest  # A shortcut is for one shape.
+            result = run(scale_tensor, *batch.select_rows(rows).list_tensors())
             # A replay overwrites its previous result, so none of its tensors may be kept.
-            loss = loss.add(result.loss, alpha=share)
-            means |= {name: means.get(name, zero).add(value, alpha=share) for name, value in result.metrics.items()}
+            loss = loss + result.loss
+            means |= {name: means.get(name, 0) + value for name, value in result.metrics.items()}
             if result.state:
                 carried = carried or [values.new_empty(batch_size, *values.shape[1:]) for values in result.state]
                 torch._foreach_copy_([values[rows] for values in carried], result.state)
@@ -255,9 +277,15 @@ class DeviceModel:
         return BatchResult(loss, means, carried or None)
 
     def _run_pass(
-        self, scale: Tensor, tokens: Tensor, resets: Tensor | None, *carried: Tensor, is_compiled: bool = False
+        self,
+        scale: Tensor,
+        tokens: Tensor,
+        resets: Tensor | None,
+        *carried: Tensor,
+        batch_size: int,
+        is_compiled: bool = False,
     ) -> BatchResult:
-        """Add `scale` times the gradient of one micro-batch."""
+        """Add the gradient of one micro-batch. The results are its shares of the means over the whole batch."""
         hooks = self.family.hooks
         state = list(carried) or None
         if state is not None and resets is not None:
@@ -266,12 +294,14 @@ class DeviceModel:
         compiling = compiled_blocks(self.module) if is_compiled else nullcontext()
         with self.autocast(), compiling, hooks.measure_pass(self.module) as metrics:
             nats, state, terms = objective(tokens, state)
+        share = len(tokens) / batch_size
         loss = nats.mean()
-        (sum(terms.values(), loss) * scale).backward()  # type: ignore[no-untyped-call]
+        (sum(terms.values(), loss) * (share * scale)).backward()  # type: ignore[no-untyped-call]
 
         metrics |= {f"{name.removesuffix('_loss')}_loss": term for name, term in terms.items()}
+        shares = {name: value.detach() * share for name, value in metrics.items()}
         state = None if state is None or resets is None else [values.detach() for values in state]
-        return BatchResult(loss.detach(), {name: value.detach() for name, value in metrics.items()}, state)
+        return BatchResult(loss.detach() * share, shares, state)
 
     def _choose_pass(self, eager: Pass, batch: Batch, scale: Tensor) -> Pass:
         """Return the fastest way to run the batch's first micro-batch that the plan allows, and that passes a trial."""
@@ -281,11 +311,10 @@ class DeviceModel:
             return eager
 
         # The trial needs a loss scale at which fp16 neither overflows nor underflows.
-        share = min(1.0, plan.micro_batch / len(batch.tokens))
-        inputs = [share * scale.sqrt(), *batch.select_rows(slice(plan.micro_batch)).list_tensors()]
+        inputs = [scale.sqrt(), *batch.select_rows(slice(plan.micro_batch)).list_tensors()]
         shapes = [None if values is None else values.shape for values in inputs]
         addresses = [values.data_ptr() for values in self.module.parameters()]
-        key = plan, shapes, addresses
+        key = plan, len(batch.tokens), shapes, addresses
         if key != self._shortcut_key:
             self.release()
             try:
@@ -397,19 +426,15 @@ class DeviceModel:
         return x.to(self.plan.device, non_blocking=self.plan.device == "cuda")
 
 
-def _join_states(states: Sequence[RecurrentState | None]) -> RecurrentState | None:
-    """Return the state of a batch that has the rows of several. The initial state is zero."""
-    known = next((state for state in states if state is not None), None)
-    if known is None or len(states) == 1:
-        return known
-    filled = [state or [torch.zeros_like(values) for values in known] for state in states]
-    return [torch.cat(parts) for parts in zip(*filled, strict=True)]
-
-
-def _split_state(state: RecurrentState | None, num_parts: int) -> list[RecurrentState | None]:
-    if state is None:
-        return [None] * num_parts
-    return [list(part) for part in zip(*(values.chunk(num_parts) for values in state), strict=True)]
+def _average(results: Sequence[BatchResult]) -> BatchResult:
+    """Return the mean losses of some batches of one size, with the state of the last."""
+    if len(results) == 1:
+        return results[0]
+    loss = torch.stack([result.loss for result in results]).mean()
+    metrics = dict[str, Tensor]()
+    for result in results:  # A model may report a metric for only some batches.
+        metrics |= {name: metrics.get(name, 0) + value / len(results) for name, value in result.metrics.items()}
+    return BatchResult(loss, metrics, results[-1].state)
 
 
 def _wait_for(x: Tensor) -> Tensor:

@@ -58,7 +58,7 @@ class FragmentSender:
         share = max_tokens / len(self.fragments)
         if max(unsent_tokens) + step_tokens > max_tokens:
             return False
-        return step_tokens > share or min(unsent_tokens) + step_tokens <= share
+        return step_tokens > share or min(unsent_tokens) < share
 
     def reset(self) -> None:
         """Note that the local changes were discarded, and that a new round has begun."""

@@ -10,13 +10,13 @@ from __future__ import annotations
 import math
 
 MIN_ROUND_STEPS = 16
-"""A guest combines batches only while this many steps remain in a round, which is two for each of eight fragments."""
+"""A guest combines batches only while about this many steps remain in a round, two for each of eight fragments."""
 
 MAX_BATCHES = 8
 """No more batches are independent, because later ones continue their texts (`INTERLEAVE_STEPS`)."""
 
-MAX_STEP_S = 10.0
-"""A guest can pause, stop or give way to a game only between two steps."""
+MAX_STEP_S = 3.0
+"""A guest can pause, give way to a game or save its work only between two steps. A closing window leaves it 4.5 s."""
 
 
 class StepSizer:
@@ -42,5 +42,5 @@ class StepSizer:
         self._round_batches = 0
         limits = [MAX_BATCHES, math.sqrt(num_workers), round_batches / MIN_ROUND_STEPS]
         if step_s:
-            limits.append(self.num_batches * MAX_STEP_S / step_s)
+            limits.append(math.floor(self.num_batches * MAX_STEP_S / step_s))
         self.num_batches = max(1, round(min(limits)))

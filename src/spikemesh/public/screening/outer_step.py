@@ -54,6 +54,8 @@ MIN_MATRIX_SIDE = 16
 
 MIN_PRODUCTS = 0.01
 """If one update dominates the others more than this, rounding would decide their correlation."""
+USUAL_CORRELATION = 0.05
+"""This is assumed if it cannot be measured, as for an aggregator with one guest."""
 
 DAMPING = 1e-3
 """Directions with less than this fraction of the mean energy stay small. They hold only rounding errors."""
@@ -71,7 +73,7 @@ def count_independent_workers(num_workers: float, norms: Floats, total_norm: flo
     """
     squares = float(norms @ norms)
     products = float(norms.sum()) ** 2 - squares  # That is what their sum would gain if they were parallel.
-    correlation = (total_norm**2 - squares) / products if products > MIN_PRODUCTS * squares else 0.0
+    correlation = (total_norm**2 - squares) / products if products > MIN_PRODUCTS * squares else USUAL_CORRELATION
     return num_workers / (1 + (num_workers - 1) * min(max(correlation, 0.0), 1.0))
 
 
