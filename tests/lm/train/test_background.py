@@ -108,7 +108,7 @@ class Session:
                 self.records = sorted(self.node.ledger.records, key=lambda record: record.body.seq)
                 self.merged = self.read_merged()
 
-    def _step(self, _: object, lr: float) -> StepReport:
+    def _step(self, _: object, lr: float, num_batches: int) -> StepReport:
         model = self.trainer.model
         step = self.trainer.learner.step
         self.actions.pop(step, lambda: None)()

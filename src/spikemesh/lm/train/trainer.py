@@ -10,6 +10,7 @@ Shape letters: A is the number of trainable parameters.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
@@ -258,11 +259,12 @@ class Trainer(LocalModel):
             progress: The fraction of the budget that the swarm has trained, from 0 to 1. It sets the learning rate.
         """
         lr = self.train_config.compute_lr(progress, self._last_lr)
+        num_batches = self.learner.batches_per_step
         randomness = seeded_step(self._seed, self.learner.step) if self._is_repeatable else nullcontext()
         with self.sharing.stepping(), randomness:
-            report = self.step.run_next(self.batches, lr, self.learner.batches_per_step)
+            report = self.step.run_next(self.batches, lr, num_batches)
         self._last_lr = lr
-        self._round_lr += report.learning_rate or 0.0
+        self._round_lr += lr * math.sqrt(num_batches)
         return report
 
     # --- What the learner needs. See `LocalModel`.
