@@ -208,7 +208,7 @@ def measure_peers(setup: Setup, report: Report, lab: Lab) -> None:
 
 
 def measure_long_rounds(report: Report, lab: Lab) -> None:
-    """Each swarm trains at the preset's rate, and at the one that is best for a lone worker with the same batch."""
+    """Swarms train at the preset's rate and at a lone AdamW worker's. One guest also uses Muon at its best rate."""
     lone_setting = Setting(batch_size=4, lr_exponent=-2)
     adamw = make_adamw_curve(lab, SPIKING)
     muon = make_lone_curve(lab, SPIKING, SPIKING.worker_tokens, lone_setting, MUON)
@@ -229,7 +229,13 @@ def measure_long_rounds(report: Report, lab: Lab) -> None:
         target = LONG_ROUNDS_TARGETS[run.workers]
         return [measure(at_rate(run, lone_rate, "lone_rate"), target), measure(run, target)]
 
-    measure_both_rates(SwarmRun(setup=LONG_ROUNDS, workers=1))
+    guest = SwarmRun(setup=LONG_ROUNDS, workers=1)
+    measure_both_rates(guest)
+    (best,) = (point.setting for point in muon.points if point.num_tokens == LONG_ROUNDS.worker_tokens)
+    measure(
+        replace(guest, overrides={**MUON, **best.to_overrides(guest.preset.train)}, label="muon"),
+        LONG_ROUNDS_TARGETS[1],
+    )
     swarm = SwarmRun(setup=LONG_ROUNDS, workers=16)
     speedups = [*measure_both_rates(swarm), measure(at_rate(swarm, lone_rate / 2, "half_rate"), None)]
     note = "the worst of those three rates, over the best. The preset's is more than twice the lone worker's"

@@ -270,6 +270,13 @@ def test_the_quoted_speedups_are_those_of_the_benchmark() -> None:
         assert quoted.speedup == round(measured, 1), quoted
 
 
+def test_long_rounds_lower_the_estimate_to_their_measured_speedup() -> None:
+    measured = read_results("speedup.long_rounds")["guests16_lone_rate.speedup"]
+    estimates = [estimate_speedup(16, 60, MEASURED_DELAY, num_batches) for num_batches in (0, 11, 30, 64, 1000)]
+    assert estimates[0] == estimates[1] > estimates[2] > estimates[3] == estimates[4]
+    assert estimates[3] == pytest.approx(round(measured, 1))
+
+
 def test_the_speedups_were_measured_with_the_simulated_delay() -> None:
     emulated = json.loads((RESULTS / "speedup" / "spiking.guests32.json").read_text())["inputs"]
     simulated = read_results("public_run.delay")
@@ -465,10 +472,11 @@ def test_init_repeats_the_warning_of_too_few_rounds(
     assert re.findall("Warning: the budget lasts only.*", output) == planned
 
 
-@pytest.mark.parametrize(("num_steps", "extrapolates"), [(8, False), (500, True)])
+@pytest.mark.parametrize(("num_steps", "extrapolates"), [(64, False), (500, True)])
 def test_plan_says_if_its_rounds_are_longer_than_the_measured_ones(
     run: Run, num_steps: int, extrapolates: bool
 ) -> None:
     output = run("plan", "--preset", "nano", "--set", f"train.inner_steps={num_steps}")[1]
 
     assert (f"extrapolates: a round has {num_steps} steps" in " ".join(output.split())) == extrapolates
+    assert "times as large" not in output and "times as large" in run("plan", "--preset", "dense-25m")[1]

@@ -200,7 +200,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     delay: Delay | None
     """The time until a guest's work comes back to it in an aggregate."""
     speedup: float | None
-    """The speedup of a small model with this number of guests, this delay and this length of run."""
+    """The speedup of a small model with this number of guests, this delay, and these lengths of the rounds and the run."""
     inputs: tuple[Input, ...]
 
 
@@ -299,7 +299,8 @@ def plan_run(preset: Preset, scenario: Scenario) -> RunPlan:
             link=scenario.link,
             tokens_per_s=speed.value,
         )
-        speedup = estimate_speedup(num_workers, num_rounds, delay.total_s / timing.round_s)
+        round_batches = round_tokens / (config.batch_size * config.seq_len)
+        speedup = estimate_speedup(num_workers, num_rounds, delay.total_s / timing.round_s, round_batches)
 
     restore_bytes = published.estimate_restore_bytes(num_published, scenario.restore_gb)
     cache_bytes = 0 if dataset is None else dataset.cache_bytes

@@ -19,8 +19,9 @@ MIN_ROUNDS_PER_WORKER = 3
 """A rule of thumb from the table below. Workers build on each other's progress only from one round to the next."""
 
 MEASURED_MODELS = "small models of about 0.2 to 0.4 M parameters"
-MAX_MEASURED_STEPS = 11
-"""The most steps in a round of the measured swarms."""
+MAX_MEASURED_PARAMETERS = 400_000
+SHORT_ROUND_BATCHES = 11
+"""The most batches in a round of the `MEASURED_SPEEDUPS`."""
 
 
 class Speedup(msgspec.Struct, frozen=True):
@@ -39,7 +40,7 @@ MEASURED_SPEEDUPS = (
     Speedup("guest", 64, 20, "spiking", 8.7),
     Speedup("guest", 1, 240, "spiking", 1.1),
     Speedup("guest", 1, 240, "transformer", 1.1),
-    Speedup("guest", 4, 240, "spiking", 3.9),
+    Speedup("guest", 4, 240, "spiking", 4.0),
     Speedup("guest", 4, 240, "transformer", 3.5),
     Speedup("guest", 32, 240, "spiking", 16.1),
     Speedup("guest", 32, 240, "transformer", 14.0),
@@ -54,9 +55,21 @@ LATE_SPEEDUPS = (
 LATE_DELAY = 1.0
 """Two of those swarms, one for each length of a run, were also measured with this delay."""
 
+LONG_SPEEDUP = Speedup("guest", 16, 60, "spiking", 5.3)
+LONG_ROUND_BATCHES = 64
+"""That swarm had rounds like those of a GPU. Its lone worker could use Muon, as the owner of a GPU would."""
 
-def estimate_speedup(num_guests: int, num_rounds: int, delay: float) -> float:
+
+def estimate_speedup(num_guests: int, num_rounds: int, delay: float, round_batches: float = 1.0) -> float:
     """Estimate the speedup that these guests would have with the small spiking model, at a `delay` in rounds."""
+    speedup = _estimate_in_short_rounds(num_guests, num_rounds, delay)
+    short_speedup = _estimate_in_short_rounds(LONG_SPEEDUP.num_workers, LONG_SPEEDUP.num_rounds, MEASURED_DELAY)
+    long_factor = (LONG_SPEEDUP.speedup - 1) / (short_speedup - 1)
+    factor = _interpolate({SHORT_ROUND_BATCHES: 1.0, LONG_ROUND_BATCHES: long_factor}, max(1.0, round_batches))
+    return 1 + (speedup - 1) * factor
+
+
+def _estimate_in_short_rounds(num_guests: int, num_rounds: int, delay: float) -> float:
     speedups = {late.num_rounds: _estimate_in_measured_run(late, num_guests, delay) for late in LATE_SPEEDUPS}
     return _interpolate(speedups, num_rounds)
 
@@ -75,7 +88,7 @@ def _estimate_in_measured_run(late: Speedup, num_guests: int, delay: float) -> f
     return 1 + (speedup - 1) * math.pow(late_factor, lateness)
 
 
-def _interpolate(speedups: Mapping[int, float], count: int) -> float:
+def _interpolate(speedups: Mapping[int, float], count: float) -> float:
     """Interpolate on logarithmic scales. Beyond the measured counts, the nearest speedup holds."""
     counts = sorted(speedups)
     log_speedups = [math.log(speedups[known]) for known in counts]

@@ -216,12 +216,13 @@ def plan(
         public_sections["Rounds"] = iter_round_rows(configs, result)
         public_sections["Capacity"] = iter_capacity_rows(configs, result)
         public_sections["Each aggregator"] = iter_aggregator_rows(result)
+    step_tokens = configs.train.batch_size * configs.train.seq_len
     sections = {
         "The model": _iter_model_rows(result, spiking),
         "Each node": _iter_node_rows(result),
         **public_sections,
         "The run": _iter_run_rows(result),
-        "Measured speedups": iter_speedup_rows(result, configs.train.batch_size * configs.train.seq_len),
+        "Measured speedups": iter_speedup_rows(result, step_tokens, configs.family.num_parameters),
         "Inputs": _iter_input_rows(result),
     }
     for title, rows in sections.items():

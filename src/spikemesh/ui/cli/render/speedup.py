@@ -9,10 +9,13 @@ from spikemesh.lm.plan.planner import RunPlan
 from spikemesh.lm.plan.speedups import (
     LATE_DELAY,
     LATE_SPEEDUPS,
-    MAX_MEASURED_STEPS,
+    LONG_ROUND_BATCHES,
+    LONG_SPEEDUP,
+    MAX_MEASURED_PARAMETERS,
     MEASURED_DELAY,
     MEASURED_MODELS,
     MEASURED_SPEEDUPS,
+    SHORT_ROUND_BATCHES,
 )
 from spikemesh.utils.units import format_count, format_tokens
 
@@ -31,7 +34,7 @@ def describe_waste(plan: RunPlan) -> str:
     )
 
 
-def iter_speedup_rows(plan: RunPlan, step_tokens: int) -> Iterator[tuple[str, str]]:
+def iter_speedup_rows(plan: RunPlan, step_tokens: int, num_parameters: int) -> Iterator[tuple[str, str]]:
     yield "speedup", "the time that one tuned worker needs for a swarm's loss, over the swarm's time"
     for swarm, results in groupby(
         MEASURED_SPEEDUPS, lambda result: (result.num_workers, result.worker, result.num_rounds)
@@ -43,11 +46,15 @@ def iter_speedup_rows(plan: RunPlan, step_tokens: int) -> Iterator[tuple[str, st
         f"{result.speedup:.1f} ({result.num_workers} guests in {result.num_rounds} rounds)" for result in LATE_SPEEDUPS
     )
     yield "  with a longer delay", f"{late}, at {LATE_DELAY:.2f} rounds instead of {MEASURED_DELAY:.2f}"
+    long = f"{LONG_SPEEDUP.speedup:.1f} ({LONG_SPEEDUP.num_workers} guests in {LONG_SPEEDUP.num_rounds} rounds)"
+    yield "  with longer rounds", f"{long}, at {LONG_ROUND_BATCHES} steps instead of at most {SHORT_ROUND_BATCHES}"
     if plan.speedup is not None:
-        yield "these guests", f"about {plan.speedup:.1f} with such a model, at their delay and number of rounds"
-    yield "source", f"{MEASURED_MODELS}. A larger one may differ"
-    if (num_steps := plan.round_tokens // step_tokens) > 2 * MAX_MEASURED_STEPS:
-        measured = f"the measured ones had at most {MAX_MEASURED_STEPS}"
+        yield "these guests", f"worth about {plan.speedup:.1f} workers, with their delay and their rounds"
+    yield "source", MEASURED_MODELS
+    if (times_larger := num_parameters // MAX_MEASURED_PARAMETERS) > 1:
+        yield "", f"This extrapolates to a model that is {times_larger:,} times as large."
+    if (num_steps := plan.round_tokens // step_tokens) > 2 * LONG_ROUND_BATCHES:
+        measured = f"the measured ones had at most {LONG_ROUND_BATCHES}"
         yield "", f"This extrapolates: a round has {num_steps:,} steps, and {measured}. Expect less."
     most_workers = max(result.num_workers for result in MEASURED_SPEEDUPS)
     if plan.scenario.num_workers > most_workers:
