@@ -130,11 +130,11 @@ def test_aggregator_accepts_guests_who_trade_cross_entropy_for_a_penalty(is_scre
     plan = DevicePlan(micro_batch=5)
     cohort = []
     for guest in range(4):
-        changes = train(DeviceModel(family, load_module(family, theta), plan), 10, 0.01, rng) - theta
+        changes = train(DeviceModel(family, load_module(family, theta), plan), 10, 0.03, rng) - theta
         update = make_update(make_key(guest), num_tokens=800, step=10)
         cohort.append(Submitted(update, SignDelta.from_values(changes, Selection()), update.num_tokens))
 
-    overrides = {"train.batch_size": 5, "train.seq_len": 16, "train.inner_steps": 10, "train.learning_rate": 0.01}
+    overrides = {"train.batch_size": 5, "train.seq_len": 16, "train.inner_steps": 10, "train.learning_rate": 0.03}
     preset = load_preset(None, overrides | {"model.weight": 100.0 * is_screened_with_terms}, Penalized)
     aggregator = Screening(
         build_screening_model(preset, partial(draw, rng)),

@@ -72,7 +72,7 @@ dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=rank, world_size=2
 ranks = Ranks()
 preset = load_preset("tiny")
 theta = np.zeros(preset.family.num_parameters, np.float32)
-backward = "step.DeviceModel.backward"
+backward = "step.DeviceModel.backward_with"
 for failing_rank, name in (1, "data_parallel.check_device"), (1, backward), (0, backward):
     failure = patch(f"spikemesh.lm.train.{name}", Mock(side_effect=SpikemeshError("the GPU is faulty.")))
     if rank == failing_rank:
