@@ -200,7 +200,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     delay: Delay | None
     """The time until a guest's work comes back to it in an aggregate."""
     speedup: float | None
-    """The speedup of a small model with this number of guests, this delay, and these lengths of the rounds and the run."""
+    """The speedup of a small model with these guests, their delay, and the length and number of their rounds."""
     inputs: tuple[Input, ...]
 
 
