@@ -14,7 +14,8 @@ from benchmarks.swarm.speedup_parts.reference import Point, Setting, interpolate
 from benchmarks.swarm.support.tasks import Task
 from spikemesh.diloco.outer import OuterConfig, ParameterVector
 from spikemesh.lm.emulation import swarm as emulation
-from spikemesh.lm.emulation.swarm import Swarm, Volunteer, make_key
+from spikemesh.lm.emulation.nodes import Volunteer
+from spikemesh.lm.emulation.swarm import Swarm, make_key
 from spikemesh.lm.train import TrainConfig
 from spikemesh.lm.train.modules import seeded
 

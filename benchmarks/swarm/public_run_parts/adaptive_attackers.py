@@ -9,7 +9,8 @@ import numpy as np
 
 from benchmarks.swarm.public_run_parts.attackers import Forgery
 from benchmarks.swarm.support.tasks import Floats, Task
-from spikemesh.lm.emulation.swarm import Aggregator, Swarm
+from spikemesh.lm.emulation.nodes import Aggregator
+from spikemesh.lm.emulation.swarm import Swarm
 from spikemesh.public.screening.scores import add_gradient_
 from spikemesh.public.screening.short_vector import ShortVector
 from spikemesh.public.signs import Selection, SignDelta

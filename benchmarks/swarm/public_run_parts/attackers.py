@@ -16,7 +16,8 @@ import numpy as np
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.diloco.outer.result import RoundResult
 from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.lm.emulation.swarm import Aggregator, Swarm, Volunteer, make_guest
+from spikemesh.lm.emulation.nodes import Aggregator, Volunteer
+from spikemesh.lm.emulation.swarm import Swarm, make_guest
 from spikemesh.public.signs import Selection, SignDelta, encode_signs, read_signs
 
 JUNK_BYTES = 1 << 18

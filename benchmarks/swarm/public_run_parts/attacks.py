@@ -20,7 +20,7 @@ from benchmarks.swarm.public_run_parts.attackers import SIMPLE_ATTACKS, Attack
 from benchmarks.swarm.speedup import BPB, compute_speedup, make_adamw_curve
 from benchmarks.swarm.speedup_parts.runs import Lab, Result, SwarmRun, describe_swarm, make_swarm
 from benchmarks.swarm.speedup_parts.setups import SPIKING
-from spikemesh.lm.emulation.swarm import Outcome
+from spikemesh.lm.emulation.nodes import Outcome
 from spikemesh.public.protocol import Rejection
 
 GUESTS = SwarmRun(setup=replace(SPIKING, rounds=60), workers=16, fragments=1, delay=0.25)

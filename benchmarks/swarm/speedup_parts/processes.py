@@ -22,7 +22,8 @@ from benchmarks.swarm.public_run_parts.one_pc import GUEST_LINKS
 from benchmarks.swarm.speedup_parts.runs import PRIVATE_BYTES, Lab
 from benchmarks.swarm.support.tasks import Floats, Task
 from spikemesh.lm.data.documents import ConcatenatedText
-from spikemesh.lm.emulation.swarm import Swarm, Volunteer, make_aggregators, make_key
+from spikemesh.lm.emulation.nodes import Volunteer
+from spikemesh.lm.emulation.swarm import Swarm, make_aggregators, make_key
 from spikemesh.lm.presets import load_preset
 from spikemesh.lm.registry import read_family
 from spikemesh.run.config.link import HOME_LINK, Link

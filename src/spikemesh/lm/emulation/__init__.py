@@ -1,4 +1,4 @@
 """A `swarm` that is emulated in one process, for the benchmarks and for the `rehearsal` of a run of the user.
 
-The rehearsal compares it with a `lone_worker`.
+`nodes` has its volunteers and aggregators. The rehearsal compares it with a `lone_worker`.
 """
