@@ -200,6 +200,57 @@ def test_limit_of_the_time_gives_that_share_of_the_tokens(
     assert process.allocated_bytes, "a rest between two steps is no pause"
 
 
+def make_slow_trainer(clock: SimpleNamespace, pass_s: float, **options: Any) -> tuple[Trainer, list[float]]:
+    """Return a trainer whose steps have 32 passes, and the list to which each pass adds the time of its start."""
+    preset = load_preset("tiny", {**ALL_PARTS, "train.batch_size": 32, "train.seq_len": 8})
+    trainer = make_trainer(preset, replace(PLAN, micro_batch=1), **options)
+    starts_s: list[float] = []
+    run_pass = trainer.step.model._run_pass
+
+    def run_slowly(*arguments: Any, **keywords: Any) -> Any:
+        starts_s.append(clock.now_s)
+        clock.sleep(pass_s)
+        return run_pass(*arguments, **keywords)
+
+    trainer.step.model._run_pass = run_slowly
+    return trainer, starts_s
+
+
+def test_long_step_rests_every_second_and_changes_no_bit(clock: SimpleNamespace) -> None:
+    resting, starts_s = make_slow_trainer(clock, 0.25, sharing=SharingOptions(max_load=50))
+    resting.train(1, progress=0.0)
+    is_after_rest = np.diff(starts_s) > 0.25
+    assert np.diff(np.flatnonzero(is_after_rest)).max() == 4
+    assert clock.now_s == pytest.approx(2 * 32 * 0.25, abs=sharing.BURST_S)
+
+    busy, _ = make_slow_trainer(clock, 0.0)
+    busy.train(1, progress=0.0)
+    assert read_state(resting) == read_state(busy)
+
+
+@pytest.mark.parametrize("max_load", [10, 100])
+def test_pause_ends_a_long_step_within_a_second(max_load: int, clock: SimpleNamespace) -> None:
+    trainer, _ = make_slow_trainer(clock, 0.25, sharing=SharingOptions(max_load=max_load))
+    trainer.sharing.must_halt = lambda: clock.now_s >= 3.1
+    before = ParameterVector(trainer.model)[:].tobytes()
+    assert trainer.try_step(0.0) is None
+    assert 3.1 <= clock.now_s <= 3.1 + sharing.BURST_S
+    assert ParameterVector(trainer.model)[:].tobytes() == before
+
+    clock.sleep(60.0)
+    trainer.sharing.note_waiting()
+    assert process.reserved_bytes == 0
+    trainer.sharing.must_halt = lambda: False
+    assert trainer.try_step(0.0).num_tokens == 32 * 8
+
+
+def test_short_steps_are_never_interrupted(clock: SimpleNamespace) -> None:
+    trainer, _ = make_slow_trainer(clock, 0.01)
+    trainer.train(1, progress=0.0)  # This shows how long a pass takes.
+    trainer.sharing.must_halt = lambda: True
+    assert trainer.try_step(0.0)
+
+
 def test_game_that_takes_the_memory_between_two_steps_causes_a_pause_and_no_error(clock: SimpleNamespace) -> None:
     trainer = make_trainer(sharing=SharingOptions(may_replan=True))
     assert trainer.try_step(0.0)

@@ -21,6 +21,8 @@ import spikemesh
 from spikemesh.diloco.policy import MemberRounds
 from spikemesh.errors import DuplicateKey
 from spikemesh.lm import train, worker_trainer
+from spikemesh.lm.train.gpu import sharing
+from spikemesh.lm.train.step import TrainingStep
 from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import RunFolder
@@ -106,6 +108,27 @@ def test_worker_counts_bytes_and_warns_of_text_that_the_tokenizer_does_not_suit(
     dataset = statistics.dataset
     assert dataset.num_trained_bytes / dataset.num_tokens == pytest.approx(bytes_per_token, rel=0.25)
     assert statistics.worker.bytes_per_s / statistics.worker.tokens_per_s == pytest.approx(bytes_per_token, rel=0.25)
+
+
+@pytest.mark.parametrize("action", ["pause", "stop"])
+def test_endless_step_gives_way(action: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    is_stepping = threading.Event()
+
+    def take_passes_forever(step: TrainingStep, *_: object) -> None:
+        while True:
+            step.model.before_pass()
+            is_stepping.set()
+            time.sleep(0.01)
+
+    monkeypatch.setattr(sharing, "BURST_S", 0.05)
+    monkeypatch.setattr(TrainingStep, "run_next", take_passes_forever)
+    run = spikemesh.create(tmp_path / "run", preset="tiny", tokens=10**6 * TINY_ROUND, data=argparse.__file__)
+    with spikemesh.join(run, bind="127.0.0.1:0"):
+        assert is_stepping.wait(hang.HANG_S)
+        if action == "pause":
+            run.pause()
+            hang.wait_until(lambda: run.statistics().worker.state == "paused", run.statistics)
+    assert run.statistics().worker.num_tokens == 0
 
 
 def test_limits_apply_without_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -223,6 +223,10 @@ class StepHook:
         self._learner.batches_per_step = self._rounds.policy.count_batches_per_step()
         self._step_start_s = self._worker.clock.monotonic_s()
 
+    def must_halt(self) -> bool:
+        """Return whether the user is waiting for a pause or a stop. The loop may then drop its step, and call `sync`."""
+        return self._rounds.state in (LoopState.STOPPING, LoopState.PAUSED)
+
     def after_step(self, report: StepReport) -> None:
         """Count a step, and do what is due."""
         self.count_step(report)

@@ -69,7 +69,7 @@ class IdleDetector:
             return next((part for part, until_s in self._busy_until_s.items() if now_s < until_s), None)
 
     def hold_still_if_due(self, sleep: Callable[[float], None] = time.sleep, *, is_urgent: bool = False) -> None:
-        """Call this between two steps. If the driver measures only the GPU's total load, wait to see what remains.
+        """Call this between two passes. If the driver measures only the GPU's total load, wait to see what remains.
 
         Args:
             is_urgent: Whether there is a sign of another program, such as slower steps.

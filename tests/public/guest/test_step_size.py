@@ -11,35 +11,25 @@ from spikemesh.diloco.outer.result import Participation
 from spikemesh.lm.data.stream import INTERLEAVE_STEPS
 from spikemesh.public.fragments import split_model
 from spikemesh.public.guest.sending import FragmentSender
-from spikemesh.public.guest.step_size import MAX_STEP_S, StepSizer
+from spikemesh.public.guest.step_size import StepSizer
 from tests.public.screening.toy import make_spec
 
 
-def train(sizer: StepSizer, round_batches: int, num_workers: int, batch_s: float = 0.0) -> int:
+def train(sizer: StepSizer, round_batches: int, num_workers: int) -> int:
     """Train for one round, and return the batches per step of the next."""
     for _ in range(round_batches // sizer.num_batches):
         sizer.count_step()
-    sizer.end_round(num_workers, batch_s * sizer.num_batches)
+    sizer.end_round(num_workers)
     return sizer.num_batches
 
 
 @pytest.mark.parametrize(
-    ("round_batches", "num_workers", "batch_s", "expected"),
-    [
-        (64, 16, 0.0, 4),
-        (1000, 1, 0.0, 1),
-        (1000, 200, 0.0, INTERLEAVE_STEPS),
-        (8, 200, 0.0, 1),
-        (0, 200, 0.0, 1),
-        (1000, 200, MAX_STEP_S / 3.9, 3),
-        (1000, 200, 2 * MAX_STEP_S, 1),
-    ],
+    ("round_batches", "num_workers", "expected"),
+    [(64, 16, 4), (1000, 1, 1), (1000, 200, INTERLEAVE_STEPS), (8, 200, 1), (0, 200, 1)],
 )
-def test_only_a_fast_guest_in_a_swarm_takes_larger_steps(
-    round_batches: int, num_workers: int, batch_s: float, expected: int
-) -> None:
+def test_only_a_fast_guest_in_a_swarm_takes_larger_steps(round_batches: int, num_workers: int, expected: int) -> None:
     sizer = StepSizer()
-    assert [train(sizer, round_batches, num_workers, batch_s) for _ in range(5)] == [1, *[expected] * 4]
+    assert [train(sizer, round_batches, num_workers) for _ in range(5)] == [1, *[expected] * 4]
 
 
 def test_one_long_round_changes_nothing_but_a_short_one_does() -> None:

@@ -47,6 +47,10 @@ T = TypeVar("T")
 Floats = npt.NDArray[np.float32]
 
 
+class StepAbandoned(Exception):
+    """`DeviceModel.before_pass` may raise this. The step's batches are then skipped, and the weights stay."""
+
+
 class Batch(NamedTuple):
     """The input of one training step.
 
@@ -161,7 +165,12 @@ class TrainingStep:
                 )
             return _average(results)
 
-        result, norm = self.model.backward_with(accumulate)
+        try:
+            result, norm = self.model.backward_with(accumulate)
+        except StepAbandoned:
+            self.model.module.zero_grad()
+            self.carried_states.extend([None] * len(batches))
+            raise
         self.carried_states.extend(each.state if math.isfinite(norm) else None for each in results)
         return result, norm
 
@@ -193,6 +202,7 @@ class DeviceModel:
     Attributes:
         headroom_bytes: The device's memory that a CUDA graph must leave for the work between two passes.
         has_shortcut_failed: Whether later plans must do without a graph and without the compiler.
+        before_pass: Called before each micro-batch of a gradient. The device may still be working on earlier ones.
 
     Raises:
         InsufficientMemory: The module does not fit on the device. The methods raise this if no micro-batch does.
@@ -212,6 +222,7 @@ class DeviceModel:
         self.loss_scale = LossScale(plan.precision)
         self.headroom_bytes = 0
         self.has_shortcut_failed = False
+        self.before_pass: Callable[[], None] | None = None
         self._emit = emit
         self._shortcut: Pass | None = None
         self._shortcut_key: object = None
@@ -240,7 +251,7 @@ class DeviceModel:
             gradients = self.gradients
             if scale != 1:
                 torch._foreach_div_(gradients, scale)
-            # Only here does the host wait for the device, when the whole gradient has been launched.
+            # The host waits for the device only now, when the whole gradient has been launched.
             norm, loss, *values = _wait_for(torch.stack([nn.utils.get_total_norm(gradients), loss, *metrics.values()]))
             metrics = dict(zip(metrics, values, strict=True))
             if math.isfinite(norm):
@@ -264,6 +275,8 @@ class DeviceModel:
         means: dict[str, Tensor] = {}
         carried: RecurrentState = []
         for start in range(0, batch_size, self.plan.micro_batch):
+            if self.before_pass is not None:
+                self.before_pass()
             rows = slice(start, start + self.plan.micro_batch)
             run = eager if start and rows.stop > batch_size else fastest  # A shortcut is for one shape.
             result = run(scale_tensor, *batch.select_rows(rows).list_tensors())
@@ -418,6 +431,10 @@ class DeviceModel:
             return nullcontext()
         device = "cpu" if self.plan.device == "meta" else self.plan.device  # "meta" has no autocast of its own.
         return torch.autocast(device, DTYPES[self.plan.precision])
+
+    def synchronize(self) -> None:
+        """Sleep until the device has finished its work."""
+        _wait_for(torch.zeros((), device=self.plan.device))
 
     def upload(self, x: Tensor) -> Tensor:
         """Copy a tensor to the device. On CUDA, do not wait for the work that is queued there."""

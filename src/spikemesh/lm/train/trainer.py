@@ -44,7 +44,7 @@ from spikemesh.lm.train.failures import explain_out_of_memory
 from spikemesh.lm.train.gpu.sharing import DeviceSharing, SharingOptions
 from spikemesh.lm.train.memory import tune_allocator
 from spikemesh.lm.train.modules import seeded_step
-from spikemesh.lm.train.step import DeviceModel, TrainingStep
+from spikemesh.lm.train.step import DeviceModel, StepAbandoned, TrainingStep
 from spikemesh.notices import Notice
 from spikemesh.swarm.codec import Tensors
 from spikemesh.utils.coordinates import Vector
@@ -109,7 +109,7 @@ class Trainer(LocalModel):
         step: Takes the training steps.
         model: The module that is being trained.
         learner: Connects the model to a run.
-        sharing: Rests between steps, and frees a GPU during pauses.
+        sharing: Rests between micro-batches, and frees a GPU during pauses.
         batches: Supplies the text of each step.
         data_wait_s: For how long `run` has been waiting for the text of the next step. Other threads may read it.
 
@@ -214,6 +214,8 @@ class Trainer(LocalModel):
         """
         save_position = save_position or (lambda _: None)
         prepare_step = prepare_step or self.batches.wait_until_ready
+        if not isinstance(self.step, DataParallelStep):  # Other ranks would wait for the end of an abandoned step.
+            self.sharing.must_halt = hook.must_halt
         hook.start(on_round_end=lambda: save_position(self.batches.position))
         while hook.wait_for_next_step():
             # An outage may last for hours. Meanwhile, the loop must still answer the hook's job, and be able to stop.
@@ -228,6 +230,7 @@ class Trainer(LocalModel):
                 hook.sync()
             else:
                 hook.after_step(report)
+        self.sharing.must_halt = lambda: False
         self.data_wait_s = 0.0
         save_position(self.batches.position)
 
@@ -246,6 +249,8 @@ class Trainer(LocalModel):
             return None
         try:
             return self.train_step(progress)
+        except StepAbandoned:
+            return None
         except InsufficientMemory as error:
             failure = InsufficientMemory(error.problem, hint=error.hint)  # Its traceback would keep the activations.
         if not self.sharing.pause_if_room_was_taken():

@@ -153,7 +153,7 @@ class GuestRounds(RoundPolicy):
         is_last = self._due_index == self.num_fragments - 1
         if is_last:
             self._delay_meter.end_round()
-            self._sizer.end_round(self._num_workers, self._step_s)
+            self._sizer.end_round(self._num_workers)
         return is_last
 
     def note_discard(self) -> None:

@@ -15,9 +15,6 @@ MIN_ROUND_STEPS = 16
 MAX_BATCHES = 8
 """No more batches are independent, because later ones continue their texts (`INTERLEAVE_STEPS`)."""
 
-MAX_STEP_S = 3.0
-"""A guest can pause, give way to a game or save its work only between two steps. A closing window leaves it 4.5 s."""
-
 
 class StepSizer:
     """Follows a guest's speed from round to round.
@@ -34,13 +31,11 @@ class StepSizer:
     def count_step(self) -> None:
         self._round_batches += self.num_batches
 
-    def end_round(self, num_workers: int, step_s: float = 0.0) -> None:
-        """Choose `num_batches` for the next round. `step_s` is the duration of the last step, if that is known."""
+    def end_round(self, num_workers: int) -> None:
+        """Choose `num_batches` for the next round."""
         # One round can be much longer than the others, such as that in which the guest has waited for a slot.
         round_batches = min(self._round_batches, self._last_round_batches)
         self._last_round_batches = self._round_batches
         self._round_batches = 0
-        limits = [MAX_BATCHES, math.sqrt(num_workers), round_batches / MIN_ROUND_STEPS]
-        if step_s:
-            limits.append(math.floor(self.num_batches * MAX_STEP_S / step_s))
-        self.num_batches = max(1, round(min(limits)))
+        limit = min(MAX_BATCHES, math.sqrt(num_workers), round_batches / MIN_ROUND_STEPS)
+        self.num_batches = max(1, round(limit))

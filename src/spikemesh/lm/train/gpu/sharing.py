@@ -17,7 +17,7 @@ from spikemesh.lm.train.gpu import room
 from spikemesh.lm.train.gpu.faults import explain_lost_gpu
 from spikemesh.lm.train.gpu.parking import Parking
 from spikemesh.lm.train.memory import USABLE_FRACTION, estimate_training_bytes, iter_candidates
-from spikemesh.lm.train.step import TrainingStep
+from spikemesh.lm.train.step import StepAbandoned, TrainingStep
 from spikemesh.notices import Code, Notice
 from spikemesh.run.gpu_claims import list_claims, write_claim
 from spikemesh.run.idle import IdleDetector
@@ -26,6 +26,8 @@ from spikemesh.utils.units import format_bytes
 
 PARK_AFTER_S = 3.0
 """A shorter wait is not worth moving gigabytes over the bus twice."""
+BURST_S = 1.0
+"""A large model's step can take a minute. After this time within it, the trainer sees whether to rest or to give way."""
 MAX_REST_S = 0.25
 """A longer rest is taken in parts, between which the loop serves its rounds."""
 
@@ -36,8 +38,8 @@ CAP_FRACTION = 0.95
 """The rest of the room is for what libraries allocate outside of torch."""
 
 SLOWDOWN = 1.5
-NUM_SLOW_STEPS = 3
-"""This many steps in a row that take `SLOWDOWN` times as long as the fastest suggest a game or a full card."""
+NUM_SLOW_BURSTS = 3
+"""This many bursts in a row that are `SLOWDOWN` times slower than the fastest suggest a game or a full card."""
 
 
 @dataclass(kw_only=True)
@@ -64,11 +66,13 @@ class DeviceSharing:
 
     Attributes:
         pause_reason: Why the GPU cannot take the trainer now, or None if it can. Any thread may read it.
+        must_halt: Returns whether the user is waiting for a pause or a stop. It is asked only during a long step.
     """
 
     def __init__(self, step: TrainingStep, options: SharingOptions) -> None:
         self.options = options
         self.pause_reason: Notice | None = None
+        self.must_halt: Callable[[], bool] = lambda: False
         self._step = step
         self._device = step.model.plan.device
         self._parking = Parking(step)
@@ -85,20 +89,12 @@ class DeviceSharing:
 
     def prepare_step(self) -> bool:
         """Return whether a step may start now. If not, this has either rested a little or set `pause_reason`."""
-        rest_s = self._pace.rest_until_s - time.monotonic()
-        if rest_s > 0:
-            time.sleep(min(rest_s, MAX_REST_S))
+        if self._rest():
             return False
         if not self._is_gpu:
             return True
 
-        has_slowed_down = self._pace.take_slowdown()
-        if has_slowed_down:  # Memory that has spilled counts as ours, and would hide that the card is full.
-            # `room.empty_cache` would also run the garbage collector, which is too slow to repeat at each slowdown.
-            torch.accelerator.empty_cache()
-            self._measured_at_s = -math.inf
-        if (idle := self.options.idle) is not None:
-            idle.hold_still_if_due(self._hold_still, is_urgent=has_slowed_down)
+        self._look_for_games()
         self._follow_room()
         if self.pause_reason is None:
             try:
@@ -109,14 +105,51 @@ class DeviceSharing:
 
     @contextmanager
     def stepping(self) -> Iterator[None]:
-        """Take a step within this block."""
+        """Take a step within this block. A long one raises `StepAbandoned` soon after `must_halt` returns True."""
         self.unpark()
-        start_s = time.monotonic()
-        yield
+        model = self._step.model
+        model.before_pass = self._before_pass
+        self._pace.start_burst()
+        try:
+            yield
+        finally:
+            model.before_pass = None
         if self._is_gpu and self.options.max_load < 100:  # The optimizer's kernels may still be running.
             torch.accelerator.synchronize()
+        self._end_burst()
+
+    def _before_pass(self) -> None:
+        if self._pace.is_burst_full:
+            self._step.model.synchronize()
+            self._end_burst()
+            if self._is_gpu:
+                self._look_for_games()
+            while not self.must_halt() and self._rest():
+                pass
+            if self.must_halt():
+                raise StepAbandoned
+            self._pace.start_burst()
+        self._pace.num_passes += 1
+
+    def _end_burst(self) -> None:
         self._used_at_s = time.monotonic()
-        self._pace.record_step(start_s, self._used_at_s, self.options.max_load)
+        self._pace.end_burst(self.options.max_load)
+
+    def _rest(self) -> bool:
+        """Sleep a little if `max_load` asks for that, and return whether it does."""
+        rest_s = self._pace.rest_until_s - time.monotonic()
+        if rest_s > 0:
+            time.sleep(min(rest_s, MAX_REST_S))
+        return rest_s > 0
+
+    def _look_for_games(self) -> None:
+        has_slowed_down = self._pace.take_slowdown()
+        if has_slowed_down:  # Memory that has spilled counts as ours, and would hide that the card is full.
+            # `room.empty_cache` would also run the garbage collector, which is too slow to repeat at each slowdown.
+            torch.accelerator.empty_cache()
+            self._measured_at_s = -math.inf
+        if (idle := self.options.idle) is not None:
+            idle.hold_still_if_due(self._hold_still, is_urgent=has_slowed_down)
 
     def pause_if_room_was_taken(self) -> bool:
         """After a step has not fit at all, pause if another program is the cause. Return whether one is."""
@@ -206,7 +239,7 @@ class DeviceSharing:
         room.cap_memory(self._device, CAP_FRACTION * room.measure_room(self._device))
         if plan != model.plan:
             model.plan = plan
-            self._pace.forget_steps()
+            self._pace.forget_speed()
             text = f"the GPU now has room for {format_bytes(own_bytes)}; continuing with: {plan}"
             self.options.emit(Notice.info(Code.PLAN_CHANGED, text, plan=str(plan)))
 
@@ -227,30 +260,46 @@ class DeviceSharing:
 
 
 class _Pace:
-    """Follows the durations of the steps.
+    """Times the *bursts*, in which the device works without a break. A burst is a short step, or a part of a long one.
 
     Attributes:
-        rest_until_s: When the next step may start, as a value of `time.monotonic`.
+        num_passes: The micro-batches that the current burst has launched.
+        rest_until_s: When the next burst may start, as a value of `time.monotonic`.
     """
 
     def __init__(self) -> None:
+        self.num_passes = 0
         self.rest_until_s = -math.inf
-        self._fastest_s = math.inf
-        self._num_slow_steps = 0
+        self._start_s = 0.0
+        self._pass_s = BURST_S
+        self._fastest_pass_s = math.inf
+        self._num_slow_bursts = 0
 
-    def record_step(self, start_s: float, end_s: float, max_load: int) -> None:
-        duration_s = end_s - start_s
+    @property
+    def is_burst_full(self) -> bool:
+        """The clock could not tell, because the host launches passes long before a GPU runs them."""
+        return self.num_passes * self._pass_s >= BURST_S
+
+    def start_burst(self) -> None:
+        self.num_passes = 0
+        self._start_s = time.monotonic()
+
+    def end_burst(self, max_load: int) -> None:
+        end_s = time.monotonic()
+        duration_s = end_s - self._start_s
         self.rest_until_s = end_s + duration_s * (100 / max_load - 1)
-        self._fastest_s = min(self._fastest_s, duration_s)
-        self._num_slow_steps = self._num_slow_steps + 1 if duration_s > SLOWDOWN * self._fastest_s else 0
+        self._pass_s = duration_s / max(1, self.num_passes)
+        self._fastest_pass_s = min(self._fastest_pass_s, self._pass_s)
+        is_slow = self._pass_s > SLOWDOWN * self._fastest_pass_s
+        self._num_slow_bursts = self._num_slow_bursts + 1 if is_slow else 0
 
     def take_slowdown(self) -> bool:
-        """Return whether the steps have slowed down. If so, their present speed counts as normal from now on."""
-        if self._num_slow_steps < NUM_SLOW_STEPS:
+        """Return whether the passes have slowed down. If so, their present speed counts as normal from now on."""
+        if self._num_slow_bursts < NUM_SLOW_BURSTS:
             return False
-        self.forget_steps()
+        self.forget_speed()
         return True
 
-    def forget_steps(self) -> None:
-        self._fastest_s = math.inf
-        self._num_slow_steps = 0
+    def forget_speed(self) -> None:
+        self._fastest_pass_s = math.inf
+        self._num_slow_bursts = 0
