@@ -27,7 +27,7 @@ from spikemesh.utils.units import format_bytes
 PARK_AFTER_S = 3.0
 """A shorter wait is not worth moving gigabytes over the bus twice."""
 BURST_S = 1.0
-"""A large model's step can take a minute. After this time within it, the trainer sees whether to rest or to give way."""
+"""A large model's step can take a minute. This often within it, the trainer sees whether to rest or to give way."""
 MAX_REST_S = 0.25
 """A longer rest is taken in parts, between which the loop serves its rounds."""
 
