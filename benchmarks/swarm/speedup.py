@@ -10,7 +10,8 @@ guests of `sparse-1b` (`public_run --part delay`). The parts are:
     spiking.seeds        the 32 guests of `spiking` and their lone worker with three seeds (an hour per seed)
     spiking.crowd        128 guests for 120 rounds (an hour)
     long_rounds          1 and 16 guests of `spiking` in 60 rounds of 64 batches, against AdamW and Muon (an hour)
-    extremes             a tiny model with 1,000 batches per round, and with 200 guests (20 minutes)
+    long_rounds.seeds    the 16 guests of `long_rounds` and their lone worker with three seeds (40 minutes per seed)
+    extremes             a tiny model with 1,000 batches per round, and with 200 guests (an hour)
     large                8 guests with Muon and a transformer of 1.1 M parameters, in 76 rounds of 64 (two hours)
     gpu                  32 guests with Muon and a transformer of 1.85 M parameters, in 160 rounds (needs a card)
     transformer          the same as `spiking` with a transformer (45 minutes)
@@ -72,6 +73,10 @@ WHOLE_MODEL_DELAY = 1.0
 
 SEEDS = (1, 2, 3)
 
+LONE_SETTING = Setting(batch_size=4, lr_exponent=-2)
+"""The best setting of a lone AdamW worker in `SPIKING`."""
+LONE_RATE = float(LONE_SETTING.to_overrides(SPIKING.load_preset().train)["train.learning_rate"])
+
 TARGETS = {("spiking", "guests32"): 15.0, ("short", "guests64"): 6.0, ("gpu", "guests32"): 12.0}
 """The speedups that some swarms should reach, by their setup and name."""
 LONG_ROUNDS_TARGETS = {1: 0.95, 16: 8.0}
@@ -101,6 +106,10 @@ def make_lone_curve(
 def make_adamw_curve(lab: Lab, setup: Setup) -> LoneCurve:
     """Return the reference. Its first run is half as long as one worker's part of a swarm."""
     return make_lone_curve(lab, setup, setup.worker_tokens // 2, Setting(batch_size=2), {})
+
+
+def make_muon_curve(lab: Lab) -> LoneCurve:
+    return make_lone_curve(lab, SPIKING, SPIKING.worker_tokens, LONE_SETTING, MUON)
 
 
 def get_largest_swarm(setup: Setup) -> SwarmRun:
@@ -157,25 +166,38 @@ def measure_long(setup: Setup, report: Report, lab: Lab) -> None:
     report_curve(report, "adamw", setup, curve)
 
 
-def measure_seeds(report: Report, lab: Lab) -> None:
-    """Each seed has other batches, and its own lone worker. That keeps the settings that were tuned with the first."""
+def with_seed(setup: Setup, seed: int) -> Setup:
+    return setup if seed == setup.seed else replace(setup, name=f"{setup.name}_seed{seed}", seed=seed)
+
+
+def measure_short_seeds(report: Report, lab: Lab) -> None:
     tuned = make_adamw_curve(lab, SPIKING)
+    report_seeds(report, lab, get_largest_swarm(SPIKING), tuned, "adamw", TARGETS["spiking", "guests32"])
+
+
+def measure_long_seeds(report: Report, lab: Lab) -> None:
+    run = at_rate(SwarmRun(setup=LONG_ROUNDS, workers=16), LONE_RATE, "lone_rate")
+    report_seeds(report, lab, run, make_muon_curve(lab), "muon", LONG_ROUNDS_TARGETS[run.workers])
+
+
+def report_seeds(report: Report, lab: Lab, run: SwarmRun, tuned: LoneCurve, optimizer: str, target: float) -> None:
+    """Each seed has other batches, and its own lone worker. That keeps the settings that were tuned with the first."""
     config = SPIKING.load_preset().train
     speedups = []
     for seed in SEEDS:
         report.begin(f"seed{seed}")
-        setup = SPIKING if seed == SPIKING.seed else replace(SPIKING, name=f"spiking_seed{seed}", seed=seed)
-        swarm = lab.measure_swarm(get_largest_swarm(setup))
+        swarm = lab.measure_swarm(replace(run, setup=with_seed(run.setup, seed)))
         tuned.find_tokens(swarm["loss"])  # This extends the curve to that loss.
         points = []
         for point in find_segment(tuned.points, swarm["loss"]):
-            alone = lab.measure_alone(setup, point.num_tokens, point.setting.to_overrides(config))
+            overrides = {"train.optimizer": optimizer, **point.setting.to_overrides(config)}
+            alone = lab.measure_alone(with_seed(SPIKING, seed), point.num_tokens, overrides)
             points.append(point._replace(loss=alone["loss"]))
-            report.record(f"seed{seed}.adamw.tokens{point.num_tokens}", alone["loss"], BPB, note=str(point.setting))
+            name = f"seed{seed}.{optimizer}.tokens{point.num_tokens}"
+            report.record(name, alone["loss"], BPB, note=str(point.setting))
         speedups.append(interpolate_between(*points, swarm["loss"]) / swarm["time_tokens"])
         report.record(f"seed{seed}.loss", swarm["loss"], BPB, note=f"{swarm['commit']}, {swarm['cpu']}")
-        report.record(f"seed{seed}.speedup", speedups[-1], "times", note="over one tuned AdamW worker")
-    target = TARGETS["spiking", "guests32"]
+        report.record(f"seed{seed}.speedup", speedups[-1], "times", note=f"over one tuned worker with {optimizer}")
     report.at_least("speedup", statistics.geometric_mean(speedups), "times", target=target, note="the geometric mean")
 
 
@@ -209,10 +231,8 @@ def measure_peers(setup: Setup, report: Report, lab: Lab) -> None:
 
 def measure_long_rounds(report: Report, lab: Lab) -> None:
     """Swarms train at the preset's rate and at a lone AdamW worker's. One guest also uses Muon at its best rate."""
-    lone_setting = Setting(batch_size=4, lr_exponent=-2)
     adamw = make_adamw_curve(lab, SPIKING)
-    muon = make_lone_curve(lab, SPIKING, SPIKING.worker_tokens, lone_setting, MUON)
-    lone_rate = float(lone_setting.to_overrides(SPIKING.load_preset().train)["train.learning_rate"])
+    muon = make_muon_curve(lab)
 
     def measure(run: SwarmRun, target: float | None) -> float:
         report.begin(run.name)
@@ -227,7 +247,7 @@ def measure_long_rounds(report: Report, lab: Lab) -> None:
 
     def measure_both_rates(run: SwarmRun) -> list[float]:
         target = LONG_ROUNDS_TARGETS[run.workers]
-        return [measure(at_rate(run, lone_rate, "lone_rate"), target), measure(run, target)]
+        return [measure(at_rate(run, LONE_RATE, "lone_rate"), target), measure(run, target)]
 
     guest = SwarmRun(setup=LONG_ROUNDS, workers=1)
     measure_both_rates(guest)
@@ -237,7 +257,7 @@ def measure_long_rounds(report: Report, lab: Lab) -> None:
         LONG_ROUNDS_TARGETS[1],
     )
     swarm = SwarmRun(setup=LONG_ROUNDS, workers=16)
-    speedups = [*measure_both_rates(swarm), measure(at_rate(swarm, lone_rate / 2, "half_rate"), None)]
+    speedups = [*measure_both_rates(swarm), measure(at_rate(swarm, LONE_RATE / 2, "half_rate"), None)]
     note = "the worst of those three rates, over the best. The preset's is more than twice the lone worker's"
     report.at_least("rate_tolerance", min(speedups) / max(speedups), "", target=MIN_RATE_TOLERANCE, note=note)
     report_curve(report, "muon", SPIKING, muon)
@@ -309,11 +329,12 @@ PARTS: dict[str, Callable[[Report, Lab], None]] = {
     "short.peers": partial(measure_peers, SHORT),
     "short.late": partial(measure_late, SHORT),
     "spiking": partial(measure_long, SPIKING),
-    "spiking.seeds": measure_seeds,
+    "spiking.seeds": measure_short_seeds,
     "spiking.crowd": measure_crowd,
     "spiking.peers": partial(measure_peers, SPIKING),
     "spiking.late": partial(measure_late, SPIKING),
     "long_rounds": measure_long_rounds,
+    "long_rounds.seeds": measure_long_seeds,
     "extremes": measure_extremes,
     "large": measure_large,
     "transformer": partial(measure_long, TRANSFORMER),
