@@ -1,10 +1,10 @@
-"""Play an open run from an empty folder to an exported model, with only the commands of the guides.
+"""Play a public run from a first trial to a second, larger model, with only the commands of the guides.
 
 All nodes are real processes with default settings, in an emulated network. The organizer has one PC behind a NAT, and
-seven guests type the two commands on the run's page. One runs under Wine, one is slow, one attacks, and three come or
-go. One of those has the stand-in for a GPU, and adds `--device cuda`. The data server fails, and 100 keys flood the run
-with noise. The organizer's PC sleeps, and later loses its disk. A second aggregator joins, and the network is split.
-The organizer raises the budget and lowers the learning rate.
+approves seven guests, who type the two commands on the run's page. One runs under Wine, one is slow, one attacks, and
+three come or go. One of those has the stand-in for a GPU, and adds `--device cuda`. The data server fails, and 100 keys
+flood the run. The organizer's PC sleeps, and later loses its disk. A second aggregator joins, and the network is split.
+The organizer raises the budget, lowers the learning rate, exports the model, and grows it in a second run.
 
 One AdamW worker then trains until it reaches the swarm's test loss. The validation split chooses its settings.
 
@@ -22,6 +22,7 @@ from __future__ import annotations
 import argparse
 import shutil
 import sys
+from collections import Counter
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -35,7 +36,7 @@ from benchmarks.model.ladder_parts.lab import BPB
 from benchmarks.swarm.rehearsal_parts.baseline import make_lone_curve, score_splits
 from benchmarks.swarm.rehearsal_parts.installer import serve_installer
 from benchmarks.swarm.rehearsal_parts.script import NUM_FLOOD_KEYS, Plan, Rehearsal
-from benchmarks.swarm.rehearsal_parts.work import count_used_tokens
+from benchmarks.swarm.rehearsal_parts.work import count_used_tokens, describe_account
 from benchmarks.swarm.rehearsal_parts.world import World
 from benchmarks.swarm.speedup_parts.runs import Result
 from spikemesh.public.limits import get_round_s
@@ -48,6 +49,7 @@ PRESET = "nano"
 TOKENS_BY_VERSION = {"short": 2_000_000, "long": 8_000_000}
 MIN_USED_SHARE = 0.95
 MIN_EFFICIENCY = 0.6
+MAX_GROWTH_CHANGE = 0.001
 
 
 def play(plan: Plan, output: Path, *, installs: bool) -> dict[str, Any]:
@@ -74,6 +76,12 @@ def play(plan: Plan, output: Path, *, installs: bool) -> dict[str, Any]:
             "discarded": organizer.num_discarded,
         },
         "flood_tokens": sum(num_tokens for key, num_tokens in used.items() if key not in guest_keys),
+        "accounts": {
+            guest.name: describe_account(rehearsal.final[guest.name], meter.num_tokens, organizer)
+            for guest, meter in rehearsal.meters.items()
+            if guest.name in rehearsal.final
+        },
+        "grown": rehearsal.grown,
         "guests": {
             guest.name: {"trained": meter.num_tokens, "used": used[meter.key], "seconds": meter.seconds}
             for guest, meter in rehearsal.meters.items()
@@ -91,6 +99,22 @@ def report_run(report: Report, result: Result) -> None:
     report.record("flood", result["flood_tokens"], "tokens", note=f"were used of what {NUM_FLOOD_KEYS} keys claimed")
     report.record("loss", result["losses"]["test"], BPB, note="test split")
     report.record("loss.valid", result["losses"]["valid"], BPB, note="compare the swarm's settings only by this")
+
+
+def report_accounts(report: Report, accounts: Result) -> None:
+    """Report whether the guests that were running at the end know what has become of each of their tokens."""
+    errors = {name: abs(account["unexplained"]) + abs(account["disputed"]) for name, account in accounts.items()}
+    note = f"that a guest's sum lacks, or whose credit the organizer sees otherwise: {errors}"
+    report.at_most("unaccounted", sum(errors.values()), "tokens", target=0, note=note)
+    unused = sum((Counter(account["unused"]) for account in accounts.values()), Counter())
+    report.record("unused", unused.total(), "tokens", note=f"by their reason: {dict(unused)}")
+
+
+def report_growth(report: Report, grown: Result) -> None:
+    note = f"of the organizer and two guests, in the second run with {grown['parameters']:,} parameters"
+    report.at_most("grown.digests", len(set(grown["digests"])), "digests", target=1, note=note)
+    change = abs(grown["first_loss"] - grown["old_loss"])
+    report.at_most("grown.loss_change", change, BPB, target=MAX_GROWTH_CHANGE, note="before the second run has trained")
 
 
 def report_work(report: Report, guests: Result) -> int:
@@ -143,10 +167,12 @@ def main() -> int:
     plan = Plan(preset=PRESET, num_tokens=num_tokens, stories=arguments.stories.resolve())
     output = CACHE / arguments.version
     installs = not arguments.no_install
-    inputs = {"preset": PRESET, "num_tokens": num_tokens, "installs": installs, "num_flood_keys": NUM_FLOOD_KEYS}
+    inputs = {"preset": PRESET, "num_tokens": num_tokens, "installs": installs, "admission": "approval"}
     play_once = partial(play, plan, output, installs=installs)
     result = load_or_measure("rehearsal", f"swarm.{arguments.version}", inputs, play_once, rerun=arguments.rerun)
     report_run(report, result)
+    report_accounts(report, result["accounts"])
+    report_growth(report, result["grown"])
     swarm_tokens = report_work(report, result["guests"])
 
     curve = make_lone_curve(plan, arguments.rerun)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from benchmarks import ROOT
 
-GUIDES = ("docs/how-to/organize.md", "docs/how-to/moderate.md", "docs/how-to/volunteer.md")
+GUIDES = "organize", "moderate", "volunteer", "choose-a-model"
 SHELL_BLOCK = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"(spikemesh (?:admin )?[a-z]+)(?: |$)")
 
@@ -37,7 +37,7 @@ def find_shape(line: str) -> Shape | None:
 def read_shapes() -> frozenset[Shape]:
     shapes = set()
     for name in GUIDES:
-        for block in SHELL_BLOCK.findall((ROOT / name).read_text()):
+        for block in SHELL_BLOCK.findall((ROOT / f"docs/how-to/{name}.md").read_text()):
             lines = block.replace("\\\n", " ").splitlines()
             shapes.update(filter(None, map(find_shape, lines)))
     return frozenset(shapes)

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.swarm.rehearsal_parts.guide import require_in_guide
-from spikemesh.run.monitor.statistics import NodeStatistics, read_statistics
+from spikemesh.run.monitor.statistics import STATUS_NAME, NodeStatistics, read_statistics
 from spikemesh.swarm.clock import NICENESS
 from testbed.cuda.card import FOLDER as STAND_IN
 from testbed.cuda.card import RTX_3060_TI, Card
@@ -93,9 +93,15 @@ class Machine:
         if self._node is not None and self._node.poll() is not None:
             raise RuntimeError(f"{self.name} has exited with code {self._node.returncode}; see {self.log_path}")
 
+    def find_node(self) -> Path | None:
+        """Return the folder of the node that has run last."""
+        paths = (self.home / self.nodes_folder).glob(f"*/{STATUS_NAME}")
+        newest = max(paths, key=lambda path: path.stat().st_mtime_ns, default=None)
+        return None if newest is None else newest.parent
+
     def read_statistics(self) -> NodeStatistics | None:
         """Return what `spikemesh status` would show, without the cost of starting it."""
-        folder = min((self.home / self.nodes_folder).glob("*"), default=None)  # A site sorts after its node.
+        folder = self.find_node()
         return None if folder is None else read_statistics(folder)
 
     def _replace_program(self, line: str) -> str:

@@ -21,6 +21,7 @@ from benchmarks.swarm.rehearsal_parts.machines import GpuMachine, Machine
 from benchmarks.swarm.rehearsal_parts.work import WorkMeter
 from benchmarks.swarm.rehearsal_parts.world import World, is_done, read_page
 from spikemesh.lm.presets import load_preset
+from spikemesh.models.evaluation import evaluate
 from spikemesh.notices import Code
 from spikemesh.run.monitor.statistics import NodeStatistics
 from spikemesh.swarm.codec import decode_ticket
@@ -33,8 +34,10 @@ RAISE_AT = 0.45
 MIN_REJECTED = 3
 """Chance can fail an honest guest's update too, so the organizer bans only after this many."""
 NUM_FLOOD_KEYS = 100
-"""An aggregator gives slots to at most 64 new keys, so some of these must wait."""
+TRIAL_TOKENS = 50_000
+APPLY_AT = "https://forum.example.org/t/123"
 PARTITION_ROUNDS = 3
+GROWN_ROUNDS = 3
 SLEEP_S = 60.0
 """This is long enough for all connections to the sleeping aggregator to time out."""
 RATE_FACTOR = 2 / 3
@@ -58,11 +61,13 @@ class Rehearsal:
     Attributes:
         meters: What each guest has trained.
         final: The last statistics of the nodes that were running at the end, by the machine's name.
+        grown: What the second run has measured.
     """
 
     def __init__(self, world: World, plan: Plan, host: Host | None) -> None:
         self.meters = {guest: WorkMeter(guest) for guest in world.guests}
         self.final: dict[str, NodeStatistics] = {}
+        self.grown: dict[str, Any] = {}
         self._world = world
         self._plan = plan
         self._host = host
@@ -70,17 +75,18 @@ class Rehearsal:
 
     def play(self) -> None:
         world = self._world
+        self._try_alone()
         self._create_run()
         if self._host is not None:
             self._install()
-        for guest in world.guests:
-            if guest is not world.latecomer:
-                self._join(guest)
+        first_guests = [guest for guest in world.guests if guest is not world.latecomer]
+        for guest in first_guests:
+            self._join(guest)
+        self._approve(*first_guests)
         world.chores += [world.slow_down(world.slow), self._raise_budget()]
         world.chores += [meter.watch() for meter in self.meters.values()]
         self._attack()
         self._leave()
-        self._take_data_away()
         self._flood()
         self._sleep()
         self._change_rate()
@@ -89,10 +95,15 @@ class Rehearsal:
         self._partition()
         self._finish()
         self._export()
+        world.chores.clear()
+        self._grow()
 
     def _read_page(self) -> dict[str, Any]:
         """Return what the page shows to a visitor."""
         return read_page(self._page_path)
+
+    def _read_ticket(self) -> str:
+        return self._read_page()["commands"]["ticket"]
 
     def _join(self, guest: Machine) -> None:
         options = self._read_page()["commands"]["join_options"]
@@ -111,28 +122,40 @@ class Rehearsal:
 
     # --- Setting up
 
+    @property
+    def _data_options(self) -> str:
+        return " ".join(f"--data {url}" for url in self._world.data_server.urls)
+
+    def _try_alone(self) -> None:
+        world = self._world
+        options = f"--preset {self._plan.preset} --tokens {TRIAL_TOKENS} {self._data_options}"
+        world.organizer.run(f"spikemesh train runs/trial {options}")
+        world.log("the organizer has trained a trial")
+
     def _create_run(self) -> None:
         world = self._world
         budget = round(FIRST_BUDGET_SHARE * self._plan.num_tokens)
-        data = " ".join(f"--data {url}" for url in world.data_server.urls)
+        data = self._data_options
         run = f"--public --preset {self._plan.preset} --tokens {budget} --guests {len(world.guests)} --link 100/20"
         world.organizer.run(f"spikemesh plan {run} {data}")
-        world.organizer.run(f"spikemesh init runs/open {run} {data} --name Stories --open")
-        (backup,) = world.organizer.home.glob(".config/spikemesh/admin-keys/*.backup")
+        keys = world.organizer.home / ".config/spikemesh/admin-keys"
+        older_backups = set(keys.glob("*.backup"))
+        world.organizer.run(f"spikemesh init runs/open {run} {data} --name Stories --apply-at {APPLY_AT}")
+        (backup,) = set(keys.glob("*.backup")) - older_backups
         shutil.copy(backup, world.output / "usb.backup")
         self._publish_site()
         world.organizer.start_node("spikemesh join runs/open")
         world.wait_for(world.organizer, "is an aggregator", lambda stats: stats.aggregator)
 
-    def _publish_site(self) -> None:
+    def _publish_site(self, folder: str = "runs/open") -> None:
         """Write the site, and have the node publish it from now on. A copy stands in for the guide's rsync."""
         world = self._world
         wheels = "" if self._host is None else f"--wheels {self._host.folder / RELEASE}"
         world.organizer.run(
-            "spikemesh site runs/open --organizer Ada --contact ada@example.org "
+            f"spikemesh site {folder} --organizer Ada --contact ada@example.org "
             f"--license Apache-2.0 --purpose Rehearsing --source-url https://example.org/code {wheels}"
         )
-        world.organizer.run(f'spikemesh site runs/open --publish "cp -a ./ {world.uploaded_site}"')
+        world.organizer.run(f'spikemesh site {folder} --publish "cp -a ./ {world.uploaded_site}"')
 
     def _install(self) -> None:
         shutil.copytree(self._world.uploaded_site, self._host.folder / "site", dirs_exist_ok=True)
@@ -147,6 +170,17 @@ class Rehearsal:
         guests = [guest for guest in self._world.guests if not isinstance(guest, GpuMachine)]
         with ThreadPoolExecutor(usable_cores()) as pool:
             list(pool.map(install, [*guests, self._world.alice]))
+
+    def _approve(self, *guests: Machine) -> None:
+        """Have these guests post what their terminals say, and the organizer paste the whole thread."""
+        world = self._world
+        thread = world.output / "thread.txt"
+        for guest in guests:
+            stats = world.wait_for(guest, "shows its code", partial(_is_paused, Code.WAITING_FOR_INVITE))
+            with thread.open("a") as file:
+                print(f"{guest.name} wrote: Count me in! It says: {stats.worker.pause_reason.text}", file=file)
+        world.organizer.run(f"spikemesh admin approve runs/open --yes < {thread}")
+        world.log("the organizer has approved the thread")
 
     # --- Steering
 
@@ -205,30 +239,20 @@ class Rehearsal:
         world.commuter.stop_node()
         world.log("quitter is killed, and commuter has stopped")
 
-    def _take_data_away(self) -> None:
-        """The other workers have the small dataset in their caches, so only a newcomer notices."""
+    def _flood(self) -> None:
+        """Have one volunteer apply among many keys. Only it notices the data server, because the others have caches."""
         world = self._world
+        world.flooder.attack(self._read_ticket(), NUM_FLOOD_KEYS)
+        world.wait_for(world.organizer, "is flooded", lambda stats: stats.aggregator.num_applicants >= NUM_FLOOD_KEYS)
         world.data_server.stop()
         self._join(world.latecomer)
+        self._approve(world.latecomer)
         world.wait_for(world.latecomer, "waits for the data server", partial(_is_paused, Code.PAUSED_FOR_DATA))
         world.data_server.start()
+        self._wait_for_credit("all guests have got credit during the flood", 1)
+        world.flooder.kill_node()
         self._wait_for_share(0.3)
         world.commuter.start_node("spikemesh join")
-
-    def _flood(self) -> None:
-        """Keep a flood of keys out by closing the run, until the attacker gives up."""
-        world = self._world
-        self._wait_for_credit("all guests have credit, so closing the run will not exclude them", 1)
-        world.flooder.attack(self._read_page()["commands"]["ticket"], NUM_FLOOD_KEYS)
-        world.wait_for(world.organizer, "reports a flood of keys", _reports_flood)
-        self._wait_for_credit("all guests have got credit during the flood", 1)
-        world.organizer.run("spikemesh admin close runs/open")
-        # The few keys that pass screening by chance may have credit, and then stay.
-        world.wait_for(
-            world.organizer, "has freed the slots", lambda stats: stats.aggregator.num_taken_slots < NUM_FLOOD_KEYS / 4
-        )
-        world.flooder.kill_node()
-        world.organizer.run("spikemesh admin open runs/open")
 
     def _sleep(self) -> None:
         """Suspend the only aggregator, and wake it with another address."""
@@ -304,11 +328,50 @@ class Rehearsal:
         self._check_page()
         world.log("the model is exported")
 
+    def _grow(self) -> None:
+        """Continue with twice the blocks. Two volunteers follow the new page, and need no new approval."""
+        world = self._world
+        organizer = world.organizer
+        preset = organizer.run(f"spikemesh init --show {self._plan.preset}")
+        deeper = re.sub(r"(?<=^num_layers = )\d+", lambda match: str(2 * int(match[0])), preset, flags=re.MULTILINE)
+        (organizer.home / "deeper.toml").write_text(deeper)
+        organizer.run(
+            f"spikemesh init runs/larger --from runs/open --preset deeper.toml --tokens {self._plan.num_tokens}"
+        )
+        for name, folder in (("old_loss", "runs/open"), ("first_loss", "runs/larger")):
+            self.grown[name] = evaluate(organizer.home / folder, self._plan.stories / "test.jsonl.gz").bits_per_byte
+
+        old_id = self.final["organizer"].run_id
+        self._publish_site("runs/larger")
+        organizer.start_node("spikemesh join runs/larger")
+        world.wait_for(organizer, "runs the larger model", lambda stats: stats.run_id != old_id and stats.aggregator)
+        world.wait("the new page is up", lambda: decode_ticket(self._read_ticket()).run_id.hex() != old_id)
+        guests = [world.steady, world.latecomer]
+        for guest in guests:
+            self._join(guest)
+            world.wait_for(guest, "has joined the larger run", lambda stats: stats.run_id != old_id)
+        self._wait_for_credit("both have trained it", GROWN_ROUNDS, guests)
+
+        organizer.run("spikemesh admin members runs/larger")
+        for guest in guests:
+            guest.run(f"spikemesh pause {guest.find_node()}")
+        nodes = [organizer, *guests]
+
+        def have_same_updates() -> bool:
+            final = [node.read_statistics() for node in nodes]
+            self.grown["digests"] = [stats.digest for stats in final]
+            self.grown["parameters"] = final[0].num_parameters
+            return len({stats.set_digest for stats in final}) == 1
+
+        world.wait("all nodes have the same updates", have_same_updates)
+        for node in reversed(nodes):
+            node.stop_node(f"spikemesh stop {node.find_node()}")
+
     def _check_page(self) -> None:
         page = self._read_page()
         assert page["public"]["num_tokens"] == self.final["organizer"].num_tokens, "the page lacks the end of the run"
-        assert not page["public"]["needs_approval"], "the run is not open"
-        ticket = decode_ticket(page["commands"]["ticket"])
+        assert page["public"]["needs_approval"], "the run is open"
+        ticket = decode_ticket(self._read_ticket())
         assert ticket.invite is None, "the page has an invite"
         published = self._page_path.read_text() + repr(ticket)
         for machine in (*self._world.aggregators, *self._world.guests):
@@ -318,10 +381,6 @@ class Rehearsal:
 def _count_credited(guest: Machine) -> int:
     stats = guest.read_statistics()
     return 0 if stats is None or stats.guest is None else stats.guest.num_credited_updates
-
-
-def _reports_flood(stats: NodeStatistics) -> bool:
-    return any(notice.code == Code.FLOOD_OF_KEYS for notice in stats.aggregator.notices)
 
 
 def _is_paused(code: Code, stats: NodeStatistics) -> bool:

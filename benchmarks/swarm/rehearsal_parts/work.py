@@ -6,10 +6,12 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from benchmarks.swarm.rehearsal_parts.machines import Machine
 from spikemesh.public.limits import NEGLIGIBLE_WEIGHT
 from spikemesh.run.merged_weights import read_records
+from spikemesh.run.monitor.statistics import NodeStatistics
 
 
 class WorkMeter:
@@ -43,6 +45,18 @@ class WorkMeter:
             self._tokens_by_start[stats.num_starts] = stats.worker.num_tokens
             if self._guest.is_running:
                 self.seconds[stats.worker.state] += time.monotonic() - start_s
+
+
+def describe_account(stats: NodeStatistics, num_trained_tokens: int, organizer: NodeStatistics) -> dict[str, Any]:
+    """Compare a guest's own sum of its tokens with the steps that it has taken, and with the organizer's credit."""
+    account = stats.guest
+    credit = sum(worker.num_tokens for worker in organizer.workers if worker.id == stats.id)
+    return {
+        "unexplained": num_trained_tokens - account.num_trained_tokens,
+        "disputed": account.num_credited_tokens - credit,
+        "pending": account.num_pending_tokens,
+        "unused": account.unused_tokens,
+    }
 
 
 def count_used_tokens(run: Path) -> Counter[str]:

@@ -36,11 +36,11 @@ class World:
         windows     A guest under Wine, if `has_wine`.
         steady      A guest that trains from start to end.
         slow        A guest that is frozen for two thirds of the time.
-        attacker    A guest that becomes established, and then reverses its updates.
+        attacker    An approved guest that becomes established, and then reverses its updates.
         commuter    A guest on the stand-in for a GPU that stops, and comes back.
         quitter     A guest that is killed, and never comes back.
-        latecomer   A guest that joins while the data server is down.
-        flooder     One process whose many keys send noise.
+        latecomer   A guest that applies during a flood, while the data server is down.
+        flooder     One process whose many keys apply, and offer noise.
 
     All but Alice and the flooder are behind NATs. Everything that the world starts ends with `stack`. The home folders
     are in `cache`, and all results are in `output`.
