@@ -1,8 +1,9 @@
 """Run the README's example with its very commands, and compare what it costs with what `plan` says.
 
     plan  Plan the example. It must have a slot for each of 50 guests, last for days and need at most one epoch.
-    1b    One aggregator and two guests train it for ten rounds, and one guest is killed. This takes 90 minutes.
-          Pass `--set train.batch_size=8` on two cores, where a step of the preset's 64 sequences fills a whole round.
+    1b    One aggregator and two guests train it for ten rounds, and one guest is killed. They use `sparse-1b`, because
+          three nodes of the README's preset would not fit one machine. This takes 90 minutes. Pass
+          `--set train.batch_size=8` on two cores, where a step of the preset's 64 sequences fills a whole round.
     10b   A guest of the same run with `sparse-10b` takes three steps.
 
 All nodes are real processes on this machine's CPU. A loopback server stands in for the Hub, with files of the real
@@ -152,28 +153,40 @@ def run_plan(report: Report) -> None:
     report.record("round", timing.round_s / 60, "minutes", note=f"{plan.num_rounds} rounds")
     limited = make_plan(report, replace(example, init=(*example.init, *MONTHLY_LIMIT)))
     report.record("round.limited", limited.timing.round_s / 60, "minutes", note=f"with {shlex.join(MONTHLY_LIMIT)}")
-    report.record("weights", plan.size.num_weights / 1e9, "billion", note="")
-    report.record("trainable", plan.size.num_parameters / 1e6, "million", note="all other weights are zero")
+    report_costs(report, "", plan)
+    report_costs(report, "billion.", make_plan(report, example.with_option("--preset", "dense-1b")))
+
+
+def report_costs(report: Report, prefix: str, plan: RunPlan) -> None:
+    def record(name: str, value: float, unit: str, note: str = "") -> None:
+        report.record(prefix + name, value, unit, note=note)
+
+    aggregator = plan.aggregator
+    timing = plan.timing
+    record("trainable", plan.size.num_parameters / 1e6, "million")
+    record("speed", plan.inputs[0].value, "tokens/s", f"of each guest: {plan.inputs[0].note}")
+    record("duration", timing.duration_s / DAY_S, "days", f"{plan.num_rounds} rounds")
+    record("worth", plan.speedup, "workers", "extrapolated from the measured speedups of small models")
 
     traffic_note = "per day in both directions together, with the dataset"
     organizer_bytes = DAY_S * (aggregator.download_bytes_per_s + aggregator.upload_bytes_per_s)
-    report.record("organizer.card", find_card_gb(aggregator.device_bytes), "GB", note="the smallest graphics card")
-    report.record("organizer.memory", aggregator.host_bytes, "bytes", note="with a GPU")
-    report.record("organizer.disk", plan.aggregator_disk_bytes, "bytes", note="")
-    report.record("organizer.traffic", organizer_bytes, "bytes", note=traffic_note)
-    report.record("organizer.download", DAY_S * aggregator.download_bytes_per_s, "bytes", note="per day")
-    report.record("organizer.upload", DAY_S * aggregator.upload_bytes_per_s, "bytes", note="per day")
+    record("organizer.card", find_card_gb(aggregator.device_bytes), "GB", "the smallest graphics card")
+    record("organizer.memory", aggregator.host_bytes, "bytes", "with a GPU")
+    record("organizer.disk", plan.aggregator_disk_bytes, "bytes")
+    record("organizer.traffic", organizer_bytes, "bytes", traffic_note)
+    record("organizer.download", DAY_S * aggregator.download_bytes_per_s, "bytes", "per day")
+    record("organizer.upload", DAY_S * aggregator.upload_bytes_per_s, "bytes", "per day")
     volunteer_bytes = timing.download_bytes_per_day + timing.upload_bytes_per_day
-    report.record("volunteer.card", plan.size.min_card_gb, "GB", note="the smallest graphics card")
-    report.record("volunteer.memory", plan.size.gpu_host_bytes, "bytes", note="with a GPU")
-    report.record("volunteer.disk", plan.disk_bytes, "bytes", note="")
-    report.record("volunteer.traffic", volunteer_bytes, "bytes", note=traffic_note)
-    report.record("volunteer.dataset", plan.data_traffic_bytes * DAY_S / timing.round_s, "bytes", note="per day")
-    report.record("volunteer.join", plan.join_bytes, "bytes", note="at the end of the run")
+    record("volunteer.card", plan.size.min_card_gb, "GB", "the smallest graphics card")
+    record("volunteer.memory", plan.size.gpu_host_bytes, "bytes", "with a GPU")
+    record("volunteer.disk", plan.disk_bytes, "bytes")
+    record("volunteer.traffic", volunteer_bytes, "bytes", traffic_note)
+    record("volunteer.dataset", plan.data_traffic_bytes * DAY_S / timing.round_s, "bytes", "per day")
+    record("volunteer.join", plan.join_bytes, "bytes", "at the end of the run")
 
 
 def run_example(report: Report) -> None:
-    example = read_example(report)
+    example = read_example(report, "sparse-1b")
     raw = measure(report, "1b", example, play_run, report.arguments.rounds)
     report_command(report, example)
     num_rounds = len(raw["rounds"])
