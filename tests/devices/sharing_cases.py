@@ -229,13 +229,13 @@ def test_long_step_rests_every_second_and_changes_no_bit(clock: SimpleNamespace)
 
 
 @pytest.mark.parametrize("max_load", [10, 100])
-def test_pause_ends_a_long_step_within_a_second(max_load: int, clock: SimpleNamespace) -> None:
-    trainer, _ = make_slow_trainer(clock, 0.25, sharing=SharingOptions(max_load=max_load))
+def test_pause_ends_a_long_step_within_a_second_and_keeps_its_work(max_load: int, clock: SimpleNamespace) -> None:
+    trainer, starts_s = make_slow_trainer(clock, 0.25, sharing=SharingOptions(max_load=max_load))
     trainer.sharing.must_halt = lambda: clock.now_s >= 3.1
     before = ParameterVector(trainer.model)[:].tobytes()
-    assert trainer.try_step(0.0) is None
+    assert trainer.try_step(0.0).num_tokens == len(starts_s) * 8
     assert 3.1 <= clock.now_s <= 3.1 + sharing.BURST_S
-    assert ParameterVector(trainer.model)[:].tobytes() == before
+    assert ParameterVector(trainer.model)[:].tobytes() != before
 
     clock.sleep(60.0)
     trainer.sharing.note_waiting()
@@ -248,7 +248,7 @@ def test_short_steps_are_never_interrupted(clock: SimpleNamespace) -> None:
     trainer, _ = make_slow_trainer(clock, 0.01)
     trainer.train(1, progress=0.0)  # This shows how long a pass takes.
     trainer.sharing.must_halt = lambda: True
-    assert trainer.try_step(0.0)
+    assert trainer.try_step(0.0).num_tokens == 32 * 8
 
 
 def test_game_that_takes_the_memory_between_two_steps_causes_a_pause_and_no_error(clock: SimpleNamespace) -> None:

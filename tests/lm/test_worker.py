@@ -114,11 +114,13 @@ def test_worker_counts_bytes_and_warns_of_text_that_the_tokenizer_does_not_suit(
 def test_endless_step_gives_way(action: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     is_stepping = threading.Event()
 
-    def take_passes_forever(step: TrainingStep, *_: object) -> None:
-        while True:
-            step.model.before_pass()
+    run_next = TrainingStep.run_next
+
+    def take_passes_forever(step: TrainingStep, *arguments: Any) -> object:
+        while step.model.may_continue():
             is_stepping.set()
             time.sleep(0.01)
+        return run_next(step, *arguments)
 
     monkeypatch.setattr(sharing, "BURST_S", 0.05)
     monkeypatch.setattr(TrainingStep, "run_next", take_passes_forever)
@@ -128,7 +130,7 @@ def test_endless_step_gives_way(action: str, tmp_path: Path, monkeypatch: pytest
         if action == "pause":
             run.pause()
             hang.wait_until(lambda: run.statistics().worker.state == "paused", run.statistics)
-    assert run.statistics().worker.num_tokens == 0
+    assert run.statistics().worker.step == 1
 
 
 def test_limits_apply_without_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -224,7 +224,7 @@ class StepHook:
         self._step_start_s = self._worker.clock.monotonic_s()
 
     def must_halt(self) -> bool:
-        """Return whether the user waits for a pause or a stop. The loop may then drop its step, and call `sync`."""
+        """Return whether the user waits for a pause or a stop. The loop may then cut its step short."""
         return self._rounds.state in (LoopState.STOPPING, LoopState.PAUSED)
 
     def after_step(self, report: StepReport) -> None:

@@ -76,6 +76,36 @@ def test_a_step_on_several_batches_continues_their_texts_and_raises_the_learning
     assert combined.run_next(batches, 0.01, 4).learning_rate == pytest.approx(0.02)
 
 
+@pytest.mark.parametrize("num_passes", [1, 4, 6])
+def test_a_step_that_is_cut_short_keeps_the_work_of_its_passes(
+    make_trainer: Callable[..., Trainer], num_passes: int
+) -> None:
+    trainer = make_trainer(plan=DevicePlan(micro_batch=1))
+    answers = iter([True] * (num_passes - 1) + [False])
+    trainer.step.model.may_continue = lambda: next(answers)
+    report = trainer.step.run_next(trainer.batches, 0.01, 2)
+
+    plain = make_trainer()
+    rows = torch.from_numpy(np.concatenate([plain.batches.read_batch().tokens for _ in range(2)]))
+    share = num_passes / len(rows)
+    nats = next_token_nats(plain.model, rows[:num_passes])
+    (share * nats.mean()).backward()
+    norm = torch.nn.utils.clip_grad_norm_(plain.model.parameters(), plain.train_config.grad_clip)
+    plain.step.optimizer.step(share * 0.01 * 2**0.5)
+    assert report.num_tokens == nats.numel()
+    assert report.loss * report.num_bytes == pytest.approx(nats.sum().item(), rel=1e-5)
+    assert report.gradient_norm == pytest.approx(norm.item(), rel=1e-4)
+    for ours, expected in zip(trainer.model.parameters(), plain.model.parameters(), strict=True):
+        assert (ours - expected).abs().mean() < 1e-5
+
+
+def test_warmup_counts_batches(make_trainer: Callable[..., Trainer], train_config: TrainConfig) -> None:
+    trainer = make_trainer(train_config=train_config.replace(warmup_steps=8))
+    trainer.learner.batches_per_step = 4
+    rates = [trainer.train_step(0.0).learning_rate / train_config.learning_rate for _ in range(3)]
+    assert rates == pytest.approx([1.0, 2.0, 2.0])
+
+
 @pytest.mark.parametrize("is_missing", [False, True])
 def test_a_step_makes_do_without_further_batches_that_are_late_or_missing(
     make_trainer: Callable[..., Trainer], monkeypatch: pytest.MonkeyPatch, is_missing: bool

@@ -155,20 +155,21 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
         lr = self.compute_lr(progress, self.learning_rate)
         return CHANGE_PER_STEP * self.step_size * lr * math.sqrt(self.inner_steps)
 
-    def compute_lr(self, progress: float, last_lr: float) -> float:
+    def compute_lr(self, progress: float, last_lr: float, num_batches: int = 1) -> float:
         """Return the learning rate of a worker's next step, in a warmup-stable-decay schedule (Hu et al. 2024).
 
-        The rate rises by at most one step of the warmup per step. That covers a raised budget as well as a worker that
+        The rate rises by at most one step of the warmup per batch. That covers a raised budget as well as a worker that
         has just joined, whose first steps would otherwise move every weight by the full learning rate.
 
         Args:
             progress: The fraction of the budget that the swarm has trained, in [0, 1].
             last_lr: The learning rate of this worker's previous step, or 0 before its first.
+            num_batches: The batches that the step combines.
         """
         remaining = max(0.0, 1 - progress)
         decay = 1.0 if remaining >= self.decay_ratio else remaining / self.decay_ratio
         scheduled_lr = self.learning_rate * (self.min_lr_ratio + (1 - self.min_lr_ratio) * decay)
-        return min(scheduled_lr, last_lr + self.learning_rate / self.warmup_steps)
+        return min(scheduled_lr, last_lr + num_batches * self.learning_rate / self.warmup_steps)
 
     def iter_lrs(self, num_steps: int) -> Iterator[float]:
         """Yield the learning rate of each step of a run in which one worker takes `num_steps` steps."""

@@ -47,10 +47,6 @@ T = TypeVar("T")
 Floats = npt.NDArray[np.float32]
 
 
-class StepAbandoned(Exception):
-    """`DeviceModel.before_pass` may raise this. The step's batches are then skipped, and the weights stay."""
-
-
 class Batch(NamedTuple):
     """The input of one training step.
 
@@ -100,24 +96,28 @@ class TrainingStep:
         """
         family = self.model.family
         module = self.model.module
+        targets = np.concatenate([each.tokens[:, 1:].numpy() for each in (batch, *further)])
         with family.measure(module) as metrics:
             result, norm = self.backward(batch, *further)
+            # A step that is cut short keeps its work. Its gradient and its length shrink with the share that it has.
+            num_rows = len(targets) - self.model.num_skipped_rows
+            share = num_rows / len(targets)
             if math.isfinite(norm):
                 # `clip_grads_with_norm_` would copy this factor to the device, and multiply by it even if it is 1.
                 factor = float(self.config.grad_clip / (norm + 1e-6))
                 if factor < 1:
                     torch._foreach_mul_(self.model.gradients, factor)
                 with explain_out_of_memory():  # The first step allocates the moments.
-                    self.optimizer.step(lr)
+                    self.optimizer.step(share * lr)
             module.zero_grad()
-        metrics |= {name: value.item() for name, value in result.metrics.items()}
+        metrics |= {name: value.item() / share for name, value in result.metrics.items()}
 
         if further:
             metrics["batches_per_step"] = 1 + len(further)
 
-        targets = np.concatenate([each.tokens[:, 1:].numpy() for each in (batch, *further)])
+        targets = targets[:num_rows]
         num_bytes = family.tokenizer.count_bytes(targets)
-        loss_per_byte = result.loss.item() * targets.size / max(1, num_bytes)
+        loss_per_byte = result.loss.item() / share * targets.size / max(1, num_bytes)
         loss = None if np.all(targets < 0) else loss_per_byte  # A batch may hold nothing but prompts.
         return StepReport(
             loss=loss,
@@ -158,19 +158,11 @@ class TrainingStep:
             for index, batch in enumerate(batches):
                 if index:  # The plan has room for only one more state. A rare repetition starts from the initial one.
                     self.carried_states[index - 1] = None
-                results.append(
-                    self.model.accumulate_gradients(
-                        batch._replace(state=self.carried_states[index]), scale / len(batches)
-                    )
-                )
+                batch = batch._replace(state=self.carried_states[index])
+                results.append(self.model.accumulate_gradients(batch, scale / len(batches), is_first=not index))
             return _average(results)
 
-        try:
-            result, norm = self.model.backward_with(accumulate)
-        except StepAbandoned:
-            self.model.module.zero_grad()
-            self.carried_states.extend([None] * len(batches))
-            raise
+        result, norm = self.model.backward_with(accumulate)
         self.carried_states.extend(each.state if math.isfinite(norm) else None for each in results)
         return result, norm
 
@@ -202,7 +194,9 @@ class DeviceModel:
     Attributes:
         headroom_bytes: The device's memory that a CUDA graph must leave for the work between two passes.
         has_shortcut_failed: Whether later plans must do without a graph and without the compiler.
-        before_pass: Called before each micro-batch of a gradient. The device may still be working on earlier ones.
+        may_continue: Is asked between two micro-batches of a gradient, while the device may still be working. Once it
+            returns False, the remaining sequences are skipped, and count in the means as 0.
+        num_skipped_rows: The number of those sequences.
 
     Raises:
         InsufficientMemory: The module does not fit on the device. The methods raise this if no micro-batch does.
@@ -222,7 +216,8 @@ class DeviceModel:
         self.loss_scale = LossScale(plan.precision)
         self.headroom_bytes = 0
         self.has_shortcut_failed = False
-        self.before_pass: Callable[[], None] | None = None
+        self.may_continue: Callable[[], bool] = lambda: True
+        self.num_skipped_rows = 0
         self._emit = emit
         self._shortcut: Pass | None = None
         self._shortcut_key: object = None
@@ -262,8 +257,14 @@ class DeviceModel:
                 return BatchResult(loss, metrics, None), norm
             scale /= 2
 
-    def accumulate_gradients(self, batch: Batch, scale: float = 1.0) -> BatchResult:
-        """Add `scale` times the gradient of each micro-batch. The returned losses are not scaled."""
+    def accumulate_gradients(self, batch: Batch, scale: float = 1.0, *, is_first: bool = True) -> BatchResult:
+        """Add `scale` times the gradient of each micro-batch. The returned losses are not scaled.
+
+        Args:
+            is_first: Whether this is the first batch of the gradient.
+        """
+        if is_first:
+            self.num_skipped_rows = 0
         batch_size = len(batch.tokens)
         resets = None if batch.resets is None else self.upload(batch.resets)
         batch = batch._replace(tokens=self.upload(batch.tokens), resets=resets)
@@ -275,8 +276,9 @@ class DeviceModel:
         means: dict[str, Tensor] = {}
         carried: RecurrentState = []
         for start in range(0, batch_size, self.plan.micro_batch):
-            if self.before_pass is not None:
-                self.before_pass()
+            if (start or not is_first) and (self.num_skipped_rows or not self.may_continue()):
+                self.num_skipped_rows += batch_size - start
+                return BatchResult(loss, means, None)
             rows = slice(start, start + self.plan.micro_batch)
             run = eager if start and rows.stop > batch_size else fastest  # A shortcut is for one shape.
             result = run(scale_tensor, *batch.select_rows(rows).list_tensors())

@@ -44,7 +44,7 @@ from spikemesh.lm.train.failures import explain_out_of_memory
 from spikemesh.lm.train.gpu.sharing import DeviceSharing, SharingOptions
 from spikemesh.lm.train.memory import tune_allocator
 from spikemesh.lm.train.modules import seeded_step
-from spikemesh.lm.train.step import DeviceModel, StepAbandoned, TrainingStep
+from spikemesh.lm.train.step import DeviceModel, TrainingStep
 from spikemesh.notices import Notice
 from spikemesh.swarm.codec import Tensors
 from spikemesh.utils.coordinates import Vector
@@ -214,7 +214,7 @@ class Trainer(LocalModel):
         """
         save_position = save_position or (lambda _: None)
         prepare_step = prepare_step or self.batches.wait_until_ready
-        if not isinstance(self.step, DataParallelStep):  # Other ranks would wait for the end of an abandoned step.
+        if not isinstance(self.step, DataParallelStep):  # The other ranks would not cut their steps short.
             self.sharing.must_halt = hook.must_halt
         hook.start(on_round_end=lambda: save_position(self.batches.position))
         while hook.wait_for_next_step():
@@ -249,8 +249,6 @@ class Trainer(LocalModel):
             return None
         try:
             return self.train_step(progress)
-        except StepAbandoned:
-            return None
         except InsufficientMemory as error:
             failure = InsufficientMemory(error.problem, hint=error.hint)  # Its traceback would keep the activations.
         if not self.sharing.pause_if_room_was_taken():
@@ -263,8 +261,8 @@ class Trainer(LocalModel):
         Args:
             progress: The fraction of the budget that the swarm has trained, from 0 to 1. It sets the learning rate.
         """
-        lr = self.train_config.compute_lr(progress, self._last_lr)
         num_batches = self.learner.batches_per_step
+        lr = self.train_config.compute_lr(progress, self._last_lr, num_batches)
         randomness = seeded_step(self._seed, self.learner.step) if self._is_repeatable else nullcontext()
         with self.sharing.stepping(), randomness:
             report = self.step.run_next(self.batches, lr, num_batches)

@@ -17,7 +17,7 @@ from spikemesh.lm.train.gpu import room
 from spikemesh.lm.train.gpu.faults import explain_lost_gpu
 from spikemesh.lm.train.gpu.parking import Parking
 from spikemesh.lm.train.memory import USABLE_FRACTION, estimate_training_bytes, iter_candidates
-from spikemesh.lm.train.step import StepAbandoned, TrainingStep
+from spikemesh.lm.train.step import TrainingStep
 from spikemesh.notices import Code, Notice
 from spikemesh.run.gpu_claims import list_claims, write_claim
 from spikemesh.run.idle import IdleDetector
@@ -105,31 +105,32 @@ class DeviceSharing:
 
     @contextmanager
     def stepping(self) -> Iterator[None]:
-        """Take a step within this block. A long one raises `StepAbandoned` soon after `must_halt` returns True."""
+        """Take a step within this block. A long one is cut short soon after `must_halt` returns True."""
         self.unpark()
         model = self._step.model
-        model.before_pass = self._before_pass
+        model.may_continue = self._take_break
         self._pace.start_burst()
         try:
             yield
         finally:
-            model.before_pass = None
+            model.may_continue = lambda: True
         if self._is_gpu and self.options.max_load < 100:  # The optimizer's kernels may still be running.
             torch.accelerator.synchronize()
         self._end_burst()
 
-    def _before_pass(self) -> None:
-        if self._pace.is_burst_full:
-            self._step.model.synchronize()
-            self._end_burst()
-            if self._is_gpu:
-                self._look_for_games()
-            while not self.must_halt() and self._rest():
-                pass
-            if self.must_halt():
-                raise StepAbandoned
-            self._pace.start_burst()
-        self._pace.num_passes += 1
+    def _take_break(self) -> bool:
+        """Between two passes, take a break if one is due. Return whether the step may go on."""
+        if not self._pace.is_burst_full:
+            self._pace.num_passes += 1
+            return True
+        self._step.model.synchronize()
+        self._end_burst()
+        if self._is_gpu:
+            self._look_for_games()
+        while not self.must_halt() and self._rest():
+            pass
+        self._pace.start_burst()
+        return not self.must_halt()
 
     def _end_burst(self) -> None:
         self._used_at_s = time.monotonic()
@@ -263,7 +264,7 @@ class _Pace:
     """Times the *bursts*, in which the device works without a break. A burst is a short step, or a part of a long one.
 
     Attributes:
-        num_passes: The micro-batches that the current burst has launched.
+        num_passes: The micro-batches that the current burst has begun.
         rest_until_s: When the next burst may start, as a value of `time.monotonic`.
     """
 
@@ -281,14 +282,14 @@ class _Pace:
         return self.num_passes * self._pass_s >= BURST_S
 
     def start_burst(self) -> None:
-        self.num_passes = 0
+        self.num_passes = 1
         self._start_s = time.monotonic()
 
     def end_burst(self, max_load: int) -> None:
         end_s = time.monotonic()
         duration_s = end_s - self._start_s
         self.rest_until_s = end_s + duration_s * (100 / max_load - 1)
-        self._pass_s = duration_s / max(1, self.num_passes)
+        self._pass_s = duration_s / self.num_passes
         self._fastest_pass_s = min(self._fastest_pass_s, self._pass_s)
         is_slow = self._pass_s > SLOWDOWN * self._fastest_pass_s
         self._num_slow_bursts = self._num_slow_bursts + 1 if is_slow else 0
