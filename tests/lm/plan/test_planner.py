@@ -275,6 +275,8 @@ def test_long_rounds_lower_the_estimate_to_their_measured_speedup() -> None:
     estimates = [estimate_speedup(16, 60, MEASURED_DELAY, num_batches) for num_batches in (0, 11, 30, 64, 1000)]
     assert estimates[0] == estimates[1] > estimates[2] > estimates[3] == estimates[4]
     assert estimates[3] == pytest.approx(round(measured, 1))
+    lone = read_results("speedup.long_rounds")["guests1_lone_rate.speedup"]
+    assert estimate_speedup(1, 60, MEASURED_DELAY, 64) == pytest.approx(round(lone, 2))
 
 
 def test_the_speedups_were_measured_with_the_simulated_delay() -> None:
@@ -478,5 +480,5 @@ def test_plan_says_if_its_rounds_are_longer_than_the_measured_ones(
 ) -> None:
     output = run("plan", "--preset", "nano", "--set", f"train.inner_steps={num_steps}")[1]
 
-    assert (f"extrapolates: a round has {num_steps} steps" in " ".join(output.split())) == extrapolates
+    assert (f"extrapolates: a round has {num_steps} batches" in " ".join(output.split())) == extrapolates
     assert "times as large" not in output and "times as large" in run("plan", "--preset", "dense-25m")[1]

@@ -56,17 +56,26 @@ LATE_DELAY = 1.0
 """Two of those swarms, one for each length of a run, were also measured with this delay."""
 
 LONG_SPEEDUP = Speedup("guest", 16, 60, "spiking", 5.3)
+LONG_LONE_SPEEDUP = 0.85
 LONG_ROUND_BATCHES = 64
-"""That swarm had rounds like those of a GPU. Its lone worker could use Muon, as the owner of a GPU would."""
+"""That swarm and a lone guest had rounds like those of a GPU, and the learning rate that is best for one worker.
+
+The worker that they are compared with could use Muon, as the owner of a GPU would.
+"""
 
 
 def estimate_speedup(num_guests: int, num_rounds: int, delay: float, round_batches: float = 1.0) -> float:
     """Estimate the speedup that these guests would have with the small spiking model, at a `delay` in rounds."""
-    speedup = _estimate_in_short_rounds(num_guests, num_rounds, delay)
-    short_speedup = _estimate_in_short_rounds(LONG_SPEEDUP.num_workers, LONG_SPEEDUP.num_rounds, MEASURED_DELAY)
-    long_factor = (LONG_SPEEDUP.speedup - 1) / (short_speedup - 1)
-    factor = _interpolate({SHORT_ROUND_BATCHES: 1.0, LONG_ROUND_BATCHES: long_factor}, max(1.0, round_batches))
-    return 1 + (speedup - 1) * factor
+    short = _estimate_in_short_rounds(num_guests, num_rounds, delay)
+    gain = short - _estimate_in_short_rounds(1, num_rounds, delay)
+
+    # Long rounds shrink the gain over one guest, by as much as they did for the measured swarm.
+    swarm, lone = (
+        _estimate_in_short_rounds(count, LONG_SPEEDUP.num_rounds, MEASURED_DELAY)
+        for count in (LONG_SPEEDUP.num_workers, 1)
+    )
+    long = LONG_LONE_SPEEDUP + gain * (LONG_SPEEDUP.speedup - LONG_LONE_SPEEDUP) / (swarm - lone)
+    return _interpolate({SHORT_ROUND_BATCHES: short, LONG_ROUND_BATCHES: long}, max(1.0, round_batches))
 
 
 def _estimate_in_short_rounds(num_guests: int, num_rounds: int, delay: float) -> float:
@@ -93,6 +102,12 @@ def _interpolate(speedups: Mapping[int, float], count: float) -> float:
     counts = sorted(speedups)
     log_speedups = [math.log(speedups[known]) for known in counts]
     return math.exp(np.interp(math.log(count), np.log(counts), log_speedups))
+
+
+def count_measured_workers(num_rounds: int) -> int:
+    """Return the size beyond which a swarm's estimate in so many rounds grows no further."""
+    is_long = num_rounds >= max(late.num_rounds for late in LATE_SPEEDUPS)
+    return (min if is_long else max)(late.num_workers for late in LATE_SPEEDUPS)
 
 
 def count_needed_rounds(num_workers: int) -> int:

@@ -16,6 +16,7 @@ from spikemesh.lm.plan.speedups import (
     MEASURED_MODELS,
     MEASURED_SPEEDUPS,
     SHORT_ROUND_BATCHES,
+    count_measured_workers,
 )
 from spikemesh.utils.units import format_count, format_tokens
 
@@ -47,15 +48,16 @@ def iter_speedup_rows(plan: RunPlan, step_tokens: int, num_parameters: int) -> I
     )
     yield "  with a longer delay", f"{late}, at {LATE_DELAY:.2f} rounds instead of {MEASURED_DELAY:.2f}"
     long = f"{LONG_SPEEDUP.speedup:.1f} ({LONG_SPEEDUP.num_workers} guests in {LONG_SPEEDUP.num_rounds} rounds)"
-    yield "  with longer rounds", f"{long}, at {LONG_ROUND_BATCHES} steps instead of at most {SHORT_ROUND_BATCHES}"
+    yield "  with longer rounds", f"{long}, at {LONG_ROUND_BATCHES} batches instead of at most {SHORT_ROUND_BATCHES}"
     if plan.speedup is not None:
         yield "these guests", f"worth about {plan.speedup:.1f} workers, with their delay and their rounds"
+        yield "", "This assumes the learning rate that is best for one worker, which `spikemesh train` can find."
     yield "source", MEASURED_MODELS
     if (times_larger := num_parameters // MAX_MEASURED_PARAMETERS) > 1:
         yield "", f"This extrapolates to a model that is {times_larger:,} times as large."
-    if (num_steps := plan.round_tokens // step_tokens) > 2 * LONG_ROUND_BATCHES:
+    if (num_batches := plan.round_tokens // step_tokens) > 2 * LONG_ROUND_BATCHES:
         measured = f"the measured ones had at most {LONG_ROUND_BATCHES}"
-        yield "", f"This extrapolates: a round has {num_steps:,} steps, and {measured}. Expect less."
-    most_workers = max(result.num_workers for result in MEASURED_SPEEDUPS)
+        yield "", f"This extrapolates: a round has {num_batches:,} batches, and {measured}. Expect less."
+    most_workers = count_measured_workers(plan.num_rounds)
     if plan.scenario.num_workers > most_workers:
-        yield "", f"Nobody has measured whether more than {most_workers} workers learn any faster."
+        yield "", f"More than {most_workers} workers are unmeasured in so many rounds, so no further gain is assumed."
