@@ -102,7 +102,7 @@ def create(
         open: Whether a public run admits everybody. By default, it admits your own PC, and those that you `approve`.
         apply_at: Where its volunteers should post their codes, such as the URL of a forum's thread.
         guests: How many guests you expect to train at once in a public run. Its rounds become long enough for your
-            node to carry them. The default is 50.
+            node to carry them. The default is 50, or the guests of a continued run if it had more.
         link: Your download and upload speeds in Mbit/s, for a public run. The default is `"100/20"`.
         monthly_gb: The most that your node of a public run may move per month, in both directions together. Rounds
             become long enough for the expected guests, and further guests wait. By default there is no limit.

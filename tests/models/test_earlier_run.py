@@ -12,6 +12,7 @@ from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -112,6 +113,29 @@ def test_a_public_run_keeps_its_name_credit_and_settings_over_generations(
     genesis = RunFolder(tmp_path / "closed").read_genesis()
     assert not genesis.is_public and genesis.round_s is None and read_site_config(tmp_path / "closed") is None
     assert genesis.name == "Closed" and genesis.train["learning_rate"] == 0.001
+
+
+@pytest.mark.parametrize("options", [{"guests": 200}, {"overrides": {"model.num_layers": 2}}])
+def test_other_traffic_gets_new_rounds(old: spikemesh.Run, tmp_path: Path, options: dict[str, Any]) -> None:
+    old.steer(round_s=30)
+    run = spikemesh.create(tmp_path / "next", init_from=old, **options)
+    assert RunFolder(run.path).read_genesis().round_s is None
+
+
+def test_a_run_expects_the_guests_of_the_earlier_one(
+    old: spikemesh.Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def create(name: str, **options: Any) -> float:
+        run = spikemesh.create(tmp_path / name, init_from=old, link="1/1", **options)
+        return RunFolder(run.path).read_genesis().min_round_s
+
+    usual_s = create("usual")
+    crowded_s = create("crowded", guests=250)
+    aggregates = [Mock(body=Mock(aggregate=range(num_guests))) for num_guests in (3, 250, 240)]
+    earlier = EarlierRun(RunFolder(old.path), Mock(iter_newest=lambda _: aggregates), Mock())
+    num_guests = earlier.count_recent_guests()
+    monkeypatch.setattr(EarlierRun, "count_recent_guests", lambda _: num_guests)
+    assert create("inherited") == crowded_s > usual_s
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,9 @@ from spikemesh.swarm.crdt import Genesis, RecordSet, Roster
 from spikemesh.swarm.crdt.guest_list import MAX_CARRIED_VOUCHERS, AdmissionRules, Voucher
 from spikemesh.swarm.crdt.records import MAX_CREDITED_WORKERS, MAX_EARLIER_DATASETS, Ancestry
 
+NUM_RECENT_UPDATES = 64
+"""These span several rounds of a public run."""
+
 
 @dataclass(frozen=True)
 class EarlierRun:
@@ -91,6 +94,11 @@ class EarlierRun:
         if not public:
             values["outer.fragments"] = 0
         return values
+
+    def count_recent_guests(self) -> int:
+        """Return the most guests that one of the newest aggregates lists."""
+        newest = self.records.iter_newest(NUM_RECENT_UPDATES)
+        return max((len(record.body.aggregate or ()) for record in newest), default=0)
 
     def inherit_dataset(self) -> NewDataset | None:
         """Return the current dataset with the same validation set. None if both are private to another node."""

@@ -94,10 +94,11 @@ class RunRequest:
 
 
 class Inheritance(NamedTuple):
-    """The node's options and the preset with which a run continues from a trained model."""
+    """The node's options, the preset and the expected guests with which a run continues from a trained model."""
 
     options: Mapping[str, object]
     preset: str | Path | None
+    num_guests: int
 
 
 def choose_model(
@@ -202,6 +203,13 @@ def create_requested_run(
         admission = earlier.carry_over(admission)
     site = read_site_config(old_folder.path) if public and old_folder is not None else None
     model = PretrainedModel.read(source, earlier, request.preset, request.overrides, public=public, on_notice=on_notice)
+    num_guests = request.guests or DEFAULT_GUESTS
+    if earlier is not None:
+        num_guests = request.guests or max(DEFAULT_GUESTS, earlier.count_recent_guests())
+        has_grown = model.configs.family.num_parameters != earlier.genesis.num_coordinates
+        inherits_round = request.preset is None and "outer.round_s" not in request.overrides
+        if inherits_round and (has_grown or request.guests):  # The admin chose that round for other traffic.
+            model = replace(model, configs=model.configs._replace(outer=model.configs.outer.replace(round_s=0.0)))
     refuse_unused_overrides(model.configs, request.overrides)
     _refuse_unused_guests(request, model.configs)
     options = inherit_options(source, request.column, request.eval_data, has_new_data=request.data is not None)
@@ -231,12 +239,12 @@ def create_requested_run(
         node_options=options | network,
         public=public,
         admission=admission,
-        num_guests=request.guests or DEFAULT_GUESTS,
+        num_guests=num_guests,
         progress=progress,
     )
     if site is not None:
         write_site_config(folder.path, site.for_next_run())
-    return Inheritance(options, model.preset)
+    return Inheritance(options, model.preset, num_guests)
 
 
 def _choose_network_options(request: RunRequest, *, public: bool) -> dict[str, object]:

@@ -151,7 +151,7 @@ def init(
             min=1,
             metavar="N",
             help="How many guests you expect to train at once. Rounds become long enough for your node to carry them. "
-            f"Default: {DEFAULT_GUESTS}.",
+            f"Default: {DEFAULT_GUESTS}, or with --from the guests of that run if it had more.",
         ),
     ] = None,
     link: Annotated[str | None, LINK_OPTION] = None,
@@ -262,10 +262,12 @@ def init(
             on_notice=print,
             on_tokenizer=_print_tokenizer,
         )
+    num_guests = guests or DEFAULT_GUESTS
     if inherited is not None:
+        num_guests = inherited.num_guests
         _print_inheritance(run, request, inherited)
     _print_summary(run)
-    _print_hardware(run, guests or DEFAULT_GUESTS)
+    _print_hardware(run, num_guests)
     if draft is None:
         _print_private_steps(run, request)
     else:
@@ -275,7 +277,7 @@ def init(
         path = create_site(run, draft)
         print_gaps(run, draft, path)
         _print_rounds(run)
-        _warn_of_too_few_rounds(run, guests or DEFAULT_GUESTS)
+        _warn_of_too_few_rounds(run, num_guests)
         _print_public_steps(run, path)
 
 
