@@ -115,7 +115,7 @@ def test_a_public_run_keeps_its_name_credit_and_settings_over_generations(
     assert genesis.name == "Closed" and genesis.train["learning_rate"] == 0.001
 
 
-@pytest.mark.parametrize("options", [{"guests": 200}, {"overrides": {"model.num_layers": 2}}])
+@pytest.mark.parametrize("options", [{"guests": 200}, {"overrides": {"model.density": 1}}])
 def test_other_traffic_gets_new_rounds(old: spikemesh.Run, tmp_path: Path, options: dict[str, Any]) -> None:
     old.steer(round_s=30)
     run = spikemesh.create(tmp_path / "next", init_from=old, **options)

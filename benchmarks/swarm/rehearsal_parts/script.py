@@ -9,12 +9,15 @@ import re
 import shutil
 import signal
 import time
+import tomllib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
+
+import tomli_w
 
 from benchmarks.swarm.rehearsal_parts.installer import RELEASE
 from benchmarks.swarm.rehearsal_parts.machines import GpuMachine, Machine
@@ -329,12 +332,12 @@ class Rehearsal:
         world.log("the model is exported")
 
     def _grow(self) -> None:
-        """Continue with twice the blocks. Two volunteers follow the new page, and need no new approval."""
+        """Continue with twice the blocks, all dense. Two volunteers follow the new page, and need no new approval."""
         world = self._world
         organizer = world.organizer
-        preset = organizer.run(f"spikemesh init --show {self._plan.preset}")
-        deeper = re.sub(r"(?<=^num_layers = )\d+", lambda match: str(2 * int(match[0])), preset, flags=re.MULTILINE)
-        (organizer.home / "deeper.toml").write_text(deeper)
+        preset = tomllib.loads(organizer.run(f"spikemesh init --show {self._plan.preset}"))
+        preset["model"] |= {"num_layers": 2 * preset["model"]["num_layers"], "density": 1.0}
+        (organizer.home / "deeper.toml").write_text(tomli_w.dumps(preset))
         organizer.run(
             f"spikemesh init runs/larger --from runs/open --preset deeper.toml --tokens {self._plan.num_tokens}"
         )
