@@ -46,11 +46,17 @@ def test_bare_gradients_do_not_raise_the_bar_for_training(run: ToyRun) -> None:
     assert get_sizes(closed)[0] == pytest.approx(1)
 
 
-def test_a_tensor_that_goes_uphill_is_left_out_of_a_good_update(run: ToyRun) -> None:
+def test_gains_that_go_uphill_are_left_out_of_a_good_update(run: ToyRun) -> None:
     changes = run.train(signal=1)
     changes[GAINS] = run.train(signal=-0.2)[GAINS]
     step = run.find_step([run.submit(0, changes)])
     assert step.any() and not step[GAINS].any()
+
+
+def test_a_matrix_that_goes_uphill_stays_in_a_good_update(run: ToyRun) -> None:
+    changes = run.train(signal=-0.2)
+    changes[GAINS] = run.train(signal=2)[GAINS]
+    assert run.find_step([run.submit(0, changes)])[GAINS.stop :].any()
 
 
 @pytest.mark.filterwarnings("error")

@@ -142,6 +142,11 @@ def test_slow_guests_do_not_dilute_the_others(run: ToyRun) -> None:
     assert find_factors(run, cohort)[:4] == pytest.approx([1 / 4] * 4, rel=0.03)
 
 
+def test_guests_that_still_warm_up_do_not_dilute_the_others(run: ToyRun) -> None:
+    cohort = run.submit_all(range(4)) + run.submit_all(range(4, 8), size=2**-7)
+    assert find_factors(run, cohort)[:4] == pytest.approx([1 / 4] * 4, rel=0.03)
+
+
 def test_a_guest_of_another_aggregator_counts_with_its_tokens_whatever_its_size(run: ToyRun) -> None:
     run.close(run.submit_all(range(10, 15)) + run.submit_all([15], size=64))
     run.aggregator = run.make_aggregator()

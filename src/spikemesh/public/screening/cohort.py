@@ -13,9 +13,11 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
+from spikemesh.public.fragments import Fragment
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.copies import count_copies
 from spikemesh.public.screening.loss_test import Share
+from spikemesh.public.screening.outer_step import has_matrices
 from spikemesh.public.screening.peers import RecentUpdates, compute_token_limit, find_typical
 from spikemesh.public.screening.scores import Measurement
 from spikemesh.public.screening.standings import Standings
@@ -92,7 +94,7 @@ class Cohort:
         return self._token_rms * math.sqrt(self.get_tokens(key))
 
 
-def weigh(cohort: Cohort, mean_speed: float, tensor_spans: Sequence[slice], secret_seed: int) -> dict[bytes, Share]:
+def weigh(cohort: Cohort, mean_speed: float, fragment: Fragment, secret_seed: int) -> dict[bytes, Share]:
     """Clip each update, and scale it to a norm in proportion to its tokens. Copies share one weight.
 
     Args:
@@ -103,6 +105,8 @@ def weigh(cohort: Cohort, mean_speed: float, tensor_spans: Sequence[slice], secr
     peers = cohort.standings.get_peers(cohort.active_keys)
     typical_size = find_typical(((peer.size, peer.num_counted_tokens) for peer in peers), expected=1.0)
     size_limit = max(MAX_SIZE_RATIO * typical_size, MIN_SIZE_LIMIT)
+    tensor_spans = fragment.tensor_spans
+    is_matrix = np.array([has_matrices(spec) for spec in fragment.tensors])
     lengths = np.array([span.stop - span.start for span in tensor_spans])
     shares = {}
     copies = count_copies([submitted.delta for submitted in cohort.updates.values()], secret_seed)
@@ -110,7 +114,7 @@ def weigh(cohort: Cohort, mean_speed: float, tensor_spans: Sequence[slice], secr
         measurement = cohort.measurements[key]
         max_rms = cohort.estimate_rms(key) * size_limit * cohort.standings.compute_trust(key)
         tensor_rms = np.sqrt(measurement.squares / lengths)
-        factors = np.where(measurement.is_uphill, 0.0, max_rms / np.maximum(tensor_rms, max_rms))
+        factors = np.where(measurement.find_uphill(is_matrix), 0.0, max_rms / np.maximum(tensor_rms, max_rms))
         rms = math.sqrt(factors**2 @ measurement.squares / lengths.sum())
         if not rms:
             cohort.reject(key, Rejection.LOW_REPUTATION)

@@ -32,7 +32,7 @@ from spikemesh.public.screening.model import Calculate, calculate_with_numpy
 from spikemesh.public.screening.short_vector import ShortVector
 from spikemesh.public.screening.vectors import Floats, TimesLr
 from spikemesh.swarm.codec import DENSE, QuantizedDelta, TiledTopK, compress, encode_tiles, sum_squares
-from spikemesh.utils.coordinates import LrMultiplier, Vector, divide_by_lr, iter_tiles, multiply_by_lr
+from spikemesh.utils.coordinates import LrMultiplier, TensorSpec, Vector, divide_by_lr, iter_tiles, multiply_by_lr
 from spikemesh.utils.coordinates.arrays import NUMPY, Arrays, to_numpy
 from spikemesh.utils.files.scratch import Blob
 
@@ -59,6 +59,10 @@ USUAL_CORRELATION = 0.05
 
 DAMPING = 1e-3
 """Directions with less than this fraction of the mean energy stay small. They hold only rounding errors."""
+
+
+def has_matrices(spec: TensorSpec) -> bool:
+    return len(spec.shape) >= 2 and min(spec.shape[-2:]) >= MIN_MATRIX_SIDE
 
 
 def count_independent_workers(num_workers: float, norms: Floats, total_norm: float) -> float:
@@ -191,9 +195,8 @@ class OuterStep:
             values = step[span]
             total_norm = math.sqrt(sum(sum_squares(values[tile]) for tile in iter_tiles(len(values))))
             num_independent = count_independent_workers(num_workers, tensor_norms, total_norm)
-            shape = spec.shape[-2:]
-            if len(shape) == 2 and min(shape) >= MIN_MATRIX_SIDE and not spec.masked:
-                for matrix in values.reshape(-1, *shape):
+            if has_matrices(spec) and not spec.masked:
+                for matrix in values.reshape(-1, *spec.shape[-2:]):
                     matrix[:] = orthogonalize(matrix, arrays)
                 outer_lr = compute_outer_lr(num_independent, delay)
             else:  # Lowering this rate for late aggregates did harm.

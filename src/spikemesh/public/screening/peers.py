@@ -41,7 +41,7 @@ def compute_token_limit(peers: Collection[AggregateEntry]) -> int:
     return MAX_MEDIAN_MULTIPLE * median_high(peer.num_tokens for peer in established or peers)
 
 
-def compute_mean_speed(tokens: Collection[int]) -> float:
+def compute_mean_speed(tokens: Collection[float]) -> float:
     """Return the tokens of the update that an average token is in. The fast workers decide it."""
     return sum(each**2 for each in tokens) / sum(tokens)
 

@@ -62,10 +62,14 @@ class Measurement:
             return -MAX_SCORE
         return cap_score(float(self.descents.sum()) / deviation)
 
-    @property
-    def is_uphill(self) -> npt.NDArray[np.bool_]:
-        """Whether each tensor [T] alone scores below `MIN_TENSOR_SCORE`."""
-        return self.descents < MIN_TENSOR_SCORE * np.sqrt(self.variances)
+    def find_uphill(self, is_matrix: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
+        """Return whether each tensor [T] scores below `MIN_TENSOR_SCORE`, and so should be left out.
+
+        A guest's matrices adapt to each other during a round, so one of them can point far uphill in a good update.
+        They are judged alone only if the whole update scores that low.
+        """
+        is_uphill = self.descents < MIN_TENSOR_SCORE * np.sqrt(self.variances)
+        return is_uphill if self.score < MIN_TENSOR_SCORE else is_uphill & ~is_matrix
 
 
 def add_gradient_(average: ShortVector, gradient: Vector, lr_multipliers: Sequence[LrMultiplier]) -> None:

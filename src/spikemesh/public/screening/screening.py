@@ -19,7 +19,7 @@ from spikemesh.public.fragments import Fragment
 from spikemesh.public.limits import NEGLIGIBLE_WEIGHT
 from spikemesh.public.protocol import Rejection
 from spikemesh.public.screening.cohort import Cohort, Submitted, find_delay, list_entries, weigh
-from spikemesh.public.screening.loss_test import LossTest, Trial
+from spikemesh.public.screening.loss_test import LossTest, Share, Trial
 from spikemesh.public.screening.model import ScreeningModel
 from spikemesh.public.screening.outer_step import OuterStep
 from spikemesh.public.screening.peers import RecentUpdates, compute_mean_speed, count_effective_workers
@@ -224,15 +224,15 @@ class Screening:
         if not cohort.updates:
             return None, ()
         fragment = state.outer.fragment
-        mean_speed = compute_mean_speed(self._list_tokens(cohort))
-        shares = weigh(cohort, mean_speed, fragment.tensor_spans, self._secret_seed + fragment.index)
+        mean_speed = compute_mean_speed(self._list_tokens({key: cohort.get_tokens(key) for key in cohort.updates}))
+        shares = weigh(cohort, mean_speed, fragment, self._secret_seed + fragment.index)
         if not shares:
             return None, ()
 
         compute_aggregate = partial(
             state.outer.compute_aggregate,
             previous=state.remainder,
-            num_workers=self._count_workers(cohort, num_aggregators),
+            num_workers=self._count_workers(cohort, shares, num_aggregators),
             fraction=compute_aggregate_fraction(num_aggregators),
             delay=find_delay(cohort),
             lr_factor=lr_factor,
@@ -261,16 +261,21 @@ class Screening:
         state.remainder = None
         return None, ()
 
-    def _list_tokens(self, cohort: Cohort) -> list[int]:
-        """Return the tokens of each guest of the run whose work counts in this round."""
-        own_tokens = {key: cohort.get_tokens(key) for key in cohort.updates}
-        return list((self._recent.get_tokens_elsewhere() | own_tokens).values())
+    def _list_tokens(self, own_tokens: Mapping[bytes, float]) -> list[float]:
+        """Return the tokens of each guest of the run whose work counts in this round, given those of this cohort."""
+        return list({**self._recent.get_tokens_elsewhere(), **own_tokens}.values())
 
-    def _count_workers(self, cohort: Cohort, num_aggregators: int) -> float:
-        """Return the number of workers in the run. Slow guests count as less, so they do not dilute the others."""
-        num_workers = count_effective_workers(self._list_tokens(cohort)) + self._recent.count_members()
+    def _count_workers(self, cohort: Cohort, shares: Mapping[bytes, Share], num_aggregators: int) -> float:
+        """Return the number of workers in the run. Small updates count as less, so they do not dilute the others.
+
+        A guest that is slow, warms up or is clipped sends such updates. Of other aggregators' guests, only the tokens
+        are known, so this cohort's tokens are divided among its updates by their norms.
+        """
+        norms = {key: share.factor * share.rms for key, share in shares.items()}
+        tokens_per_norm = sum(map(cohort.get_tokens, shares)) / sum(norms.values())
+        own_tokens = {key: tokens_per_norm * norm for key, norm in norms.items()}
+        num_workers = count_effective_workers(self._list_tokens(own_tokens)) + self._recent.count_members()
         if self._recent.has_own_aggregate:
             return num_workers
         # The other aggregators may be about to publish for the first time too.
-        own_tokens = [cohort.get_tokens(key) for key in cohort.updates]
-        return max(num_workers, num_aggregators * count_effective_workers(own_tokens))
+        return max(num_workers, num_aggregators * count_effective_workers(own_tokens.values()))
