@@ -179,9 +179,9 @@ class Rehearsal:
         world = self._world
         thread = world.output / "thread.txt"
         for guest in guests:
-            stats = world.wait_for(guest, "shows its code", partial(_is_paused, Code.WAITING_FOR_INVITE))
+            world.wait(f"{guest.name} shows its code", partial(_find_code, guest))
             with thread.open("a") as file:
-                print(f"{guest.name} wrote: Count me in! It says: {stats.worker.pause_reason.text}", file=file)
+                print(f"{guest.name} wrote: Count me in! {_find_code(guest)}", file=file)
         world.organizer.run(f"spikemesh admin approve runs/open --yes < {thread}")
         world.log("the organizer has approved the thread")
 
@@ -379,6 +379,11 @@ class Rehearsal:
         published = self._page_path.read_text() + repr(ticket)
         for machine in (*self._world.aggregators, *self._world.guests):
             assert machine.host.public not in published, f"the page has the address of {machine.name}"
+
+
+def _find_code(guest: Machine) -> str | None:
+    match = re.search(r"\w{4}-\w{4}-\w{4}-\w{4}", guest.log_path.read_text(errors="replace"))
+    return match and match[0]
 
 
 def _count_credited(guest: Machine) -> int:

@@ -188,3 +188,17 @@ async def test_ban_resumes_a_run_whose_budget_the_key_has_spent(mesh: Mesh, tmp_
     await asyncio.wait_for(worker.wait_until_unfinished(), 60)
     await worker.run()
     assert len(trainer.updates) == 4
+
+
+def test_a_fast_worker_among_slow_ones_does_not_run_ahead() -> None:
+    """The 99 others are twenty times slower, and all work is published at the end of each round."""
+    estimate = ProgressEstimate(round_tokens=20)
+    estimate.num_workers = 100
+    run_round_tokens = 20 + 99
+    budget_tokens = 20 * run_round_tokens
+    for step in range(20 * 19):
+        num_rounds, num_steps = divmod(step, 20)
+        progress = estimate.update(num_rounds * run_round_tokens + num_steps, budget_tokens)
+        estimate.count_step(1)
+        if num_rounds >= 5:
+            assert 20 * progress == pytest.approx(step / 20, abs=1.5)
