@@ -250,7 +250,7 @@ class Rehearsal:
         world.data_server.stop()
         self._join(world.latecomer)
         self._approve(world.latecomer)
-        world.wait_for(world.latecomer, "waits for the data server", partial(_is_paused, Code.PAUSED_FOR_DATA))
+        world.wait("latecomer says that it lacks data", lambda: "cannot read" in world.latecomer.log_path.read_text())
         world.data_server.start()
         self._wait_for_credit("all guests have got credit during the flood", 1)
         world.flooder.kill_node()

@@ -19,7 +19,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -51,8 +51,10 @@ if TYPE_CHECKING:
     from spikemesh.lm.data.stream import Position
     from spikemesh.lm.limits import TrainingLimits
     from spikemesh.lm.train import Trainer
-    from spikemesh.lm.worker_data import WorkerDataset
+    from spikemesh.lm.worker_data import OpenDataset, WorkerDataset
     from spikemesh.lm.worker_trainer import Placement
+
+REPORT_PERIOD_S = 1.0
 
 
 def _make_thread() -> Executor:
@@ -240,9 +242,12 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
             limits = TrainingLimits(session, trainer, pause_on_battery=request.pause_on_battery, has_ranks=has_ranks)
             return trainer, limits
 
+    building = asyncio.wrap_future(thread.submit(build))
     try:
-        trainer, limits = await asyncio.wrap_future(thread.submit(build))
+        await _report_while(building, session, opened)
+        trainer, limits = building.result()
     except BaseException:
+        building.cancel()
         opened.close()
         raise
     follower = SettingsFollower(session, trainer, opened)
@@ -295,6 +300,17 @@ async def make_worker(session: NodeSession, training: TrainingSetup) -> Worker:
         harm=harm,
         check_loss=lambda monitor: asyncio.wrap_future(thread.submit(check_loss, monitor)),
     )
+
+
+async def _report_while(building: asyncio.Future[Any], session: NodeSession, opened: OpenDataset) -> None:
+    """Wait for a trainer, which may need a sample from a host that is down. Say so, and keep the status fresh."""
+    reported = set()
+    while not (await asyncio.wait({building}, timeout=REPORT_PERIOD_S))[0]:
+        session.write_status(None)
+        for notice in opened.get_status(wait_s=0.0).notices:
+            if notice.code not in reported:
+                reported.add(notice.code)
+                session.node.events.emit(notice)
 
 
 async def run_loop(
