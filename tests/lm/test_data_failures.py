@@ -20,7 +20,7 @@ from spikemesh.lm.dataset import list_guest_options, read_run_dataset
 from spikemesh.lm.evaluator import open_eval_text
 from spikemesh.lm.presets import read_preset
 from spikemesh.lm.train import Trainer
-from spikemesh.notices import Code
+from spikemesh.notices import Code, Notice
 from spikemesh.run.config.node_config import NodeConfig
 from spikemesh.run.folder import DATA_CACHE, SCREENING_TEXT, RunFolder
 from spikemesh.utils.retry import Retrier, Stopped
@@ -83,6 +83,19 @@ def test_aggregator_starts_and_waits_while_its_host_serves_other_files(server: D
         )
         server.files = originals
         node.wait(HANG_S)
+
+
+def test_newcomer_says_that_it_waits_for_its_sample_of_the_dataset(server: DatasetServer, tmp_path: Path) -> None:
+    """The run does not quote a dataset at a private address, so the newcomer has no text to measure losses on."""
+    run = create(tmp_path / "founder", server.get_url("data/a.parquet"))
+    events = list[Notice]()
+    options = {"on_event": events.append, "options": {"allow-private-addresses": True}, **OPTIONS}
+    with spikemesh.join(run, train=False, **OPTIONS) as founder:
+        server.fail = lambda _: 502
+        with spikemesh.join(founder.ticket, tmp_path / "newcomer", **options) as newcomer:
+            wait_until(lambda: any(event.code is Code.DATASET_UNREACHABLE for event in events), lambda: events)
+            server.fail = lambda _: None
+            newcomer.wait(HANG_S)
 
 
 def test_public_run_finishes_and_a_newcomer_joins_if_a_quarter_of_the_requests_fail(
