@@ -74,7 +74,7 @@ class Rehearsal:
         self._world = world
         self._plan = plan
         self._host = host
-        self._page_path = world.uploaded_site / "index.html"
+        self._site_name = ""  # The second run's page is in a subfolder of the first.
 
     def play(self) -> None:
         world = self._world
@@ -101,6 +101,10 @@ class Rehearsal:
         world.chores.clear()
         self._grow()
 
+    @property
+    def _page_path(self) -> Path:
+        return self._world.uploaded_site / self._site_name / "index.html"
+
     def _read_page(self) -> dict[str, Any]:
         """Return what the page shows to a visitor."""
         return read_page(self._page_path)
@@ -110,7 +114,7 @@ class Rehearsal:
 
     def _join(self, guest: Machine) -> None:
         options = self._read_page()["commands"]["join_options"]
-        guest.start_node(" ".join(["spikemesh", "join", self._world.site_url, *options]))
+        guest.start_node(" ".join(["spikemesh", "join", self._world.site_url + self._site_name, *options]))
 
     def _wait_for_share(self, share: float) -> None:
         """Spread the faults over a long run. In a short one, each follows the last at once."""
@@ -158,7 +162,7 @@ class Rehearsal:
             f"spikemesh site {folder} --organizer Ada --contact ada@example.org "
             f"--license Apache-2.0 --purpose Rehearsing --source-url https://example.org/code {wheels}"
         )
-        world.organizer.run(f'spikemesh site {folder} --publish "cp -a ./ {world.uploaded_site}"')
+        world.organizer.run(f'spikemesh site {folder} --publish "cp -a ./ {self._page_path.parent}"')
 
     def _install(self) -> None:
         shutil.copytree(self._world.uploaded_site, self._host.folder / "site", dirs_exist_ok=True)
@@ -345,10 +349,11 @@ class Rehearsal:
             self.grown[name] = evaluate(organizer.home / folder, self._plan.stories / "test.jsonl.gz").bits_per_byte
 
         old_id = self.final["organizer"].run_id
+        self._site_name = "larger/"
         self._publish_site("runs/larger")
         organizer.start_node("spikemesh join runs/larger")
         world.wait_for(organizer, "runs the larger model", lambda stats: stats.run_id != old_id and stats.aggregator)
-        world.wait("the new page is up", lambda: decode_ticket(self._read_ticket()).run_id.hex() != old_id)
+        world.wait("the new page is up", self._page_path.exists)
         guests = [world.steady, world.latecomer]
         for guest in guests:
             self._join(guest)
