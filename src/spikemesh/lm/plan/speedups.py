@@ -105,7 +105,7 @@ def _interpolate(speedups: Mapping[int, float], count: float) -> float:
 
 
 def count_measured_workers(num_rounds: int) -> int:
-    """Return the size beyond which a swarm's estimate in so many rounds grows no further."""
+    """Return the largest swarm that the estimate for a run of `num_rounds` is based on."""
     is_long = num_rounds >= max(late.num_rounds for late in LATE_SPEEDUPS)
     return (min if is_long else max)(late.num_workers for late in LATE_SPEEDUPS)
 

@@ -119,7 +119,7 @@ class DeviceSharing:
         self._end_burst()
 
     def _take_break(self) -> bool:
-        """Between two passes, take a break if one is due. Return whether the step may go on."""
+        """Between two micro-batches, rest or yield to a game if that is due. Return whether the step continues."""
         if not self._pace.is_burst_full:
             self._pace.num_passes += 1
             return True
@@ -146,7 +146,7 @@ class DeviceSharing:
     def _look_for_games(self) -> None:
         has_slowed_down = self._pace.take_slowdown()
         if has_slowed_down:  # Memory that has spilled counts as ours, and would hide that the card is full.
-            # `room.empty_cache` would also run the garbage collector, which is too slow to repeat at each slowdown.
+            # `room.empty_cache` also runs the garbage collector. That is too slow to repeat at each slowdown.
             torch.accelerator.empty_cache()
             self._measured_at_s = -math.inf
         if (idle := self.options.idle) is not None:

@@ -60,4 +60,4 @@ def iter_speedup_rows(plan: RunPlan, step_tokens: int, num_parameters: int) -> I
         yield "", f"This extrapolates: a round has {num_batches:,} batches, and {measured}. Expect less."
     most_workers = count_measured_workers(plan.num_rounds)
     if plan.scenario.num_workers > most_workers:
-        yield "", f"More than {most_workers} workers are unmeasured in so many rounds, so no further gain is assumed."
+        yield "", f"The estimate assumes no gain from more than {most_workers} workers, which is unmeasured."
