@@ -1,4 +1,4 @@
-"""A recipe is everything that determines one training run. This module has those from which the tuning starts."""
+"""A recipe is everything that determines one training run. This module has those of both families."""
 
 from __future__ import annotations
 
@@ -101,18 +101,33 @@ def _round_to_step(size: float) -> int:
 
 SPIKING = Recipe(
     family_class=SpikingFamily,
-    model=ModelConfig(vocab_size=2048, d_model=160, d_ff=320, d_memory=160, num_layers=2, density=0.5),
+    model=ModelConfig(
+        vocab_size=2048,
+        d_model=128,
+        d_ff=256,
+        d_memory=96,
+        num_layers=2,
+        density=1.0,
+        max_event=63,
+        rate_init=0.4,
+        ff_rate_init=0.1,
+    ),
     train=TrainConfig(
-        batch_size=12,
+        batch_size=24,
         seq_len=64,
         tbptt_sequences=16,
         learning_rate=0.0096,
-        lr_base_fan_in=50,
+        lr_base_fan_in=96,
         embedding_lr_mult=3.5,
+        head_lr_mult=0.5,
+        depth_lr_exponent=0.5,
+        optimizer="muon",
         weight_decay=0.1,
     ),
     cpu_s=RUNGS_S[0],
 )
+SPIKING_TOKENS = {240: 2_800_000, 3600: 12_000_000}
+"""For some rungs, the tokens on which the spiking model trains for about as long as the transformer's cached run."""
 
 TRANSFORMER = Recipe(
     family_class=TransformerFamily,
@@ -128,3 +143,8 @@ TRANSFORMER = Recipe(
     ),
     cpu_s=RUNGS_S[0],
 )
+
+
+def list_spiking_rungs() -> list[Recipe]:
+    """Return the spiking model's runs. Their budgets are tokens, so that any CPU can add them to the cached runs."""
+    return [replace(SPIKING.scale_to(cpu_s), num_tokens=num_tokens) for cpu_s, num_tokens in SPIKING_TOKENS.items()]
