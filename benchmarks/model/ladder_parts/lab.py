@@ -87,6 +87,8 @@ class Lab:
         if recipe.cpu_s:
             assert not isinstance(model, HybridLM)
             result["test"] = _score(recipe, model, self.books.read("test"))
+            if isinstance(model, SpikingLM):
+                result["firing"] = _measure_firing(model, self.books.read("test")[0])
             self.folder.mkdir(parents=True, exist_ok=True)
             model.save_pretrained(self._get_path(recipe))
         return result
@@ -106,6 +108,14 @@ def _score(recipe: Recipe, model: SpikingLM | TransformerLM | HybridLM, document
         with torch.compiler.set_stance("force_eager"):  # Each length of a window would be compiled again.
             score = score_in_windows(model, documents, recipe.train.seq_len)
     return round(nats_to_bits(score.total_nats / score.num_bytes), 4)
+
+
+def _measure_firing(model: SpikingLM, document: bytes) -> float:
+    """Return the fraction of all neurons that fire per token."""
+    session = Runtime(model.to_weights()).new_session()
+    session.feed(model.config.tokenizer.encode(document))
+    sizes = model.config.layout.populations
+    return round(sum(sizes[name] * rate for name, rate in session.rates().items()) / sum(sizes.values()), 4)
 
 
 def prepare_process() -> None:

@@ -30,7 +30,7 @@ class Recipe:
         train: The batch shape and the optimizer. Its budget and its rounds are not used. A transformer attends
             within a window of `seq_len` tokens.
         cpu_s: The CPU time to train for, on one thread. The learning rate decays over this time.
-        num_tokens: If not 0, this budget replaces the CPU time.
+        num_tokens: If not 0, this budget replaces the CPU time, which then only names a rung.
     """
 
     family_class: type[Family]
@@ -126,8 +126,6 @@ SPIKING = Recipe(
     ),
     cpu_s=RUNGS_S[0],
 )
-SPIKING_TOKENS = {240: 2_800_000, 3600: 12_000_000}
-"""For some rungs, the tokens on which the spiking model trains for about as long as the transformer's cached run."""
 
 TRANSFORMER = Recipe(
     family_class=TransformerFamily,
@@ -147,4 +145,5 @@ TRANSFORMER = Recipe(
 
 def list_spiking_rungs() -> list[Recipe]:
     """Return the spiking model's runs. Their budgets are tokens, so that any CPU can add them to the cached runs."""
-    return [replace(SPIKING.scale_to(cpu_s), num_tokens=num_tokens) for cpu_s, num_tokens in SPIKING_TOKENS.items()]
+    large = SPIKING.scale_to(RUNGS_S[-1])
+    return [replace(SPIKING, num_tokens=2_800_000), replace(large, cpu_s=1800, num_tokens=8_000_000)]

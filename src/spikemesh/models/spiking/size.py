@@ -91,6 +91,7 @@ def count_operations(config: ModelConfig, rates: Mapping[str, float] | None = No
     if rates is None:
         hidden_rate = (config.ff_rate_init * config.d_ff + config.rate_init * config.d_memory) / config.num_hidden
         rates = {name: hidden_rate if name.endswith(".hidden") else config.rate_init for name in layout.populations}
+        rates |= {"head.input": config.head_rate_init}
     events = {name: rates[name] * size for name, size in layout.populations.items()}
     operations_per_event = 1 if config.max_event == 1 else 3
     num_neurons = sum(layout.populations.values())

@@ -44,6 +44,9 @@ MAX_PARAMETERS = 1 << 31
 MAX_COPY_LENGTH = 255
 DENSITIES = 1, 0.5, 0.25, 0.125, 0.0625, 0.03125
 """The supported densities."""
+LINEAR_HEAD_RATE = 0.95
+MIN_LINEAR_HEAD_EVENT = 31
+"""Events with this many levels span the whole range of a normalized current, so a neuron can pass it on linearly."""
 
 
 class ModelConfig(FamilyConfig, frozen=True, kw_only=True, dict=True):
@@ -149,6 +152,11 @@ class ModelConfig(FamilyConfig, frozen=True, kw_only=True, dict=True):
     def num_hidden(self) -> int:
         """The size of a block's hidden population, including the neurons that its memory drives."""
         return self.d_ff + self.d_memory
+
+    @property
+    def head_rate_init(self) -> float:
+        """The initial firing rate of the head's neurons. A silent one hides its part of the stream from the logits."""
+        return LINEAR_HEAD_RATE if self.max_event >= MIN_LINEAR_HEAD_EVENT else self.rate_init
 
     @property
     def history_length(self) -> int:

@@ -47,10 +47,6 @@ STREAM_STD = 0.15
 """Initial standard deviation of what all blocks together add to the residual stream."""
 LOGIT_STD = 0.1
 """Initial standard deviation of the logits. It is small so that the first predictions are nearly uniform."""
-LINEAR_HEAD_RATE = 0.95
-MIN_LINEAR_HEAD_EVENT = 31
-"""The head is one matrix, so a silent neuron hides its part of the stream from the logits. If events have at least this
-many levels, they span the whole range of a normalized current, and the head's neurons start at that firing rate."""
 MEMORY_BIAS_RANGE = -1.0, 4.0
 """With these biases of their forget gates, the channels of a memory average over about 1 to 50 tokens."""
 MAX_OFFSET = 1.0
@@ -150,8 +146,7 @@ class _Initializer:
     @torch.no_grad()
     def init_head(self, head: Head, u: Tensor) -> None:
         self._init_conv(head.conv)
-        rate = LINEAR_HEAD_RATE if self.config.max_event >= MIN_LINEAR_HEAD_EVENT else self.config.rate_init
-        _before_next_call(head.input, partial(calibrate_thresholds, rate=rate))
+        _before_next_call(head.input, partial(calibrate_thresholds, rate=self.config.head_rate_init))
         _before_next_call(head.w_out, partial(self._init_matrix, std=LOGIT_STD))
         head(u, head.initial_state(u.shape[1]))
 
