@@ -96,7 +96,7 @@ def run_widths(report: Report, lab: Lab) -> None:
         for factor, loss in losses.items():
             report.record(f"width{d_model}.lr{factor}.loss", loss, BPB, note="validation split")
         best = min(losses, key=losses.__getitem__)
-        report.record(f"width{d_model}.best", best, "times the presets' rate of the matrices")
+        report.record(f"width{d_model}.best", best, "times the presets' rate", note="of the matrices; one seed")
 
 
 def run_ablation(report: Report, lab: Lab) -> None:
@@ -119,16 +119,8 @@ def run_ablation(report: Report, lab: Lab) -> None:
 def run_llama(report: Report, lab: Lab) -> None:
     *_, ours = list_spiking_rungs()
     lab.measure(ours)
-    their_runs = climb(lab)
-    report_against_llama_cpp(
-        report,
-        lab.find_model(ours),
-        {lab.find_model(recipe): recipe.train.seq_len for recipe in their_runs},
-        lab.books.read("test"),
-        lab.folder,
-        num_turns=report.arguments.turns,
-        llama_bench=shutil.which("llama-bench"),
-    )
+    turns = report.arguments.turns
+    report_against_llama_cpp(report, lab, ours, [*climb(lab)], num_turns=turns, llama_bench=shutil.which("llama-bench"))
 
 
 PARTS = {

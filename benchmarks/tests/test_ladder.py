@@ -114,9 +114,10 @@ def test_the_transformer_passes_the_checks_of_a_new_run(copy_length: int) -> Non
     check_family(TransformerFamily(CONFIG.replace(copy_length=copy_length)), TrainConfig())
 
 
-@pytest.mark.parametrize("start", [SPIKING, TRANSFORMER], ids=lambda recipe: recipe.kind)
 @pytest.mark.parametrize("sign", [-1, 1])
-def test_the_search_has_ten_trials_and_follows_improvements(start: Recipe, sign: int) -> None:
+def test_the_search_has_ten_trials_and_follows_improvements(sign: int) -> None:
+    start = TRANSFORMER
+
     def get_values(recipe: Recipe) -> np.ndarray:
         values = recipe.model.to_dict() | recipe.train.to_dict()
         values["batch_size"] *= values["seq_len"]  # Another sequence length keeps the tokens per batch.
@@ -146,7 +147,9 @@ def test_the_ladder_trains_each_model_once(tmp_path: Path, monkeypatch: pytest.M
     # The clock advances by one second per step, so a trial takes two steps.
     clock = SimpleNamespace(process_time=itertools.count().__next__)
     monkeypatch.setattr(training, "time", clock)
-    monkeypatch.setattr(ladder, "SPIKING", replace(SPIKING.change(**SMALL), cpu_s=3))
+    small = SPIKING.change(**SMALL)
+    ours = [replace(small, cpu_s=cpu_s, num_tokens=cpu_s * small.step_tokens) for cpu_s in (3, 20)]
+    monkeypatch.setattr(ladder, "list_spiking_rungs", lambda: ours)
     monkeypatch.setattr(ladder, "TRANSFORMER", replace(TRANSFORMER.change(**SMALL), cpu_s=3))
     monkeypatch.setattr(ladder, "RUNGS_S", (3, 8, 20))
     monkeypatch.setattr(ladder, "STEP_REPEATS", 1)
@@ -163,10 +166,11 @@ def test_the_ladder_trains_each_model_once(tmp_path: Path, monkeypatch: pytest.M
     ladder.run_tune(report, cached_lab)
     values = {line["name"]: line["value"] for line in report.lines}
 
-    # Each family has four trials, two optimizers at the middle rung, and one run at the top.
-    assert train.call_count == len(list((tmp_path / "ladder").iterdir())) == 2 * (4 + 2 + 1)
-    for kind in ("spiking", "transformer"):
-        assert values[f"{kind}.20s.loss"] < values[f"{kind}.start"]
+    # The transformer has four trials, two optimizers at the middle rung, and one run at the top.
+    assert train.call_count == len(list((tmp_path / "ladder").iterdir())) == len(ours) + 4 + 2 + 1
+    assert values["transformer.20s.loss"] < values["transformer.start"]
+    assert values["spiking.20s.loss"] < values["spiking.3s.loss"]
+    assert 0 < values["spiking.20s.firing"] < 1
     assert (values["multiplier.20s"] > 1) == (values["spiking.20s.loss"] > values["transformer.20s.loss"])
     assert "CPU minutes" in (tmp_path / "ladder.svg").read_text()
 
@@ -176,7 +180,7 @@ def test_the_ladder_trains_each_model_once(tmp_path: Path, monkeypatch: pytest.M
     assert max(losses) < values["transformer.start"]
 
     # A machine that was twice as fast during one run must not make that model look cheaper.
-    (path,) = (tmp_path / "ladder").glob("spiking.20s.*")
+    (path,) = (tmp_path / "ladder").glob(f"{ours[-1].name}.*")
     result = json.loads(path.read_text())
     result["num_steps"] *= 2
     path.write_text(json.dumps(result))

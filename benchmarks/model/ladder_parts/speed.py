@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -16,15 +16,17 @@ import numpy as np
 import torch
 from gguf import GGMLQuantizationType as GGMLType
 
+from benchmarks.common.cache import load_or_measure
 from benchmarks.common.report import Report, Spread
 from benchmarks.edge.parts.timing import Command, build_runtime_timer, split_tokens, start_timer, start_timers
 from benchmarks.model.ladder_parts import llama_cpp
 from benchmarks.model.ladder_parts.curves import Point, estimate_cost
 from benchmarks.model.ladder_parts.gguf_file import read_gguf, write_gguf
-from benchmarks.model.ladder_parts.lab import BPB
+from benchmarks.model.ladder_parts.lab import BPB, Lab, Result
+from benchmarks.model.ladder_parts.recipes import Recipe
 from benchmarks.model.ladder_parts.transformer import count_multiply_adds, score_in_windows
 from benchmarks.model.support.baselines import Transformer
-from benchmarks.model.support.transformer_family import TransformerLM
+from benchmarks.model.support.transformer_family import TransformerConfig, TransformerLM
 from spikemesh.lm.tokenizer import Tokens
 from spikemesh.models.spiking.inference import Runtime, score_documents
 from spikemesh.models.spiking.layers.connectivity import COPY_WINDOW
@@ -71,33 +73,31 @@ class Contender:
 
 def report_against_llama_cpp(
     report: Report,
-    our_path: Path,
-    their_windows: Mapping[Path, int],
-    documents: Sequence[bytes],
-    folder: Path,
+    lab: Lab,
+    our_recipe: Recipe,
+    their_recipes: Sequence[Recipe],
     *,
     num_turns: int,
     llama_bench: str | None,
 ) -> None:
-    """Compare a spiking model with transformers of several sizes, all in 8 and in 4 bits.
-
-    `their_windows` maps the file of each transformer to the window that it was trained with.
-    """
+    """Compare a spiking model with transformers of several sizes, all in 8 and in 4 bits."""
+    our_path = lab.find_model(our_recipe)
+    documents = lab.books.read("test")
     text = b"\n\n".join(documents)
     tokens = read_model_file(our_path).config.tokenizer.encode(text)
     sample = Sample(documents, tokens, len(text) / len(tokens))
-    longest_window = max(their_windows.values())
+    longest_window = max(recipe.train.seq_len for recipe in their_recipes)
     pieces = split_tokens(tokens, num_pieces=num_turns + COPY_WINDOW // longest_window, length=longest_window)
 
-    our_program = build_runtime_timer(folder)
-    their_program = llama_cpp.build_llama_timer(folder)
+    our_program = build_runtime_timer(lab.folder)
+    their_program = llama_cpp.build_llama_timer(lab.folder)
     system_info = llama_cpp.read_system_info(their_program)
     llama_cpp.require_vector_instructions(system_info, llama_cpp.read_cpu_flags())
     report.record("llama_cpp", llama_cpp.PACKAGE, "package", note=system_info)
 
     theirs = []
-    for path, window in their_windows.items():
-        theirs += _measure_transformer(report, their_program, path, window, sample, llama_bench)
+    for recipe in their_recipes:
+        theirs += _measure_transformer(report, lab, their_program, recipe, sample, llama_bench)
     ours = _measure_spiking_model(report, our_program, our_path, longest_window, sample)
     _measure_times(report, ours + theirs, pieces, num_turns, sample.bytes_per_token)
     for contender in ours:
@@ -140,12 +140,15 @@ def _measure_spiking_model(report: Report, program: Path, source: Path, window: 
 
 
 def _measure_transformer(
-    report: Report, program: Path, source: Path, window: int, sample: Sample, llama_bench: str | None
+    report: Report, lab: Lab, program: Path, recipe: Recipe, sample: Sample, llama_bench: str | None
 ) -> list[Contender]:
-    model = TransformerLM.from_pretrained(source)
-    decoder = model.decoder
+    """A dense model's costs do not depend on its weights, so random ones spare a fresh clone the training."""
+    assert isinstance(recipe.model, TransformerConfig)
+    torch.manual_seed(0)
+    decoder = Transformer(recipe.model.shape)
+    window = recipe.train.seq_len
     windows = split_tokens(sample.tokens, num_pieces=NUM_CHECKED_WINDOWS, length=window)
-    path = source.with_suffix(".F32.gguf")
+    path = lab.folder / f"{recipe.name}.F32.gguf"
     write_gguf(path, decoder, GGMLType.F32, context_length=window)
     error = _measure_logit_error(llama_cpp.EXACT_SETTINGS.to_command(program, path, window), decoder, windows)
     _report_logit_error(report, path.stem, error, EXACT_TOLERANCE)
@@ -153,16 +156,16 @@ def _measure_transformer(
     mean_context = 3 * window // 4
     operations = count_multiply_adds(decoder, mean_context) / sample.bytes_per_token
     note = f"only the multiply-adds of its matrices, and of attention to {mean_context} tokens"
-    report.record(f"{source.stem}.operations", operations, "per byte", note=note)
+    report.record(f"{recipe.name}.operations", operations, "per byte", note=note)
 
     contenders = []
     for ggml_type in (GGMLType.Q8_0, GGMLType.Q4_0):
-        path = source.with_suffix(f".{ggml_type.name}.gguf")
+        path = lab.folder / f"{recipe.name}.{ggml_type.name}.gguf"
         name = path.stem
         write_gguf(path, decoder, ggml_type, context_length=window)
-        model.decoder = read_gguf(path, decoder.shape)
+        rounded = read_gguf(path, decoder.shape)
         commands = {each.describe(): each.to_command(program, path, window) for each in llama_cpp.ALL_SETTINGS}
-        error = max(_measure_logit_error(command, model.decoder, windows) for command in commands.values())
+        error = max(_measure_logit_error(command, rounded, windows) for command in commands.values())
         _report_logit_error(report, name, error, ROUNDED_TOLERANCE)
         if llama_bench:
             compare = partial(llama_cpp.compare_with_llama_bench, llama_bench, program, path, mean_context)
@@ -170,8 +173,8 @@ def _measure_transformer(
             note = f"our timer measures {ratio:.2f} times the speed of llama-bench, which must be a native build too"
             report.at_most(f"{name}.timer_error", abs(ratio - 1), "of the speed", target=TIMER_TOLERANCE, note=note)
 
-        score = score_in_windows(model, sample.documents, window)
-        loss = nats_to_bits(score.total_nats / score.num_bytes)
+        score = partial(_score_quantized, lab, recipe, ggml_type)
+        loss = load_or_measure("ladder", name, recipe.to_dict(), score, rerun=lab.rerun)["test"]
         report.record(f"{name}.loss", loss, BPB, note="dequantized in torch, with the copy head")
 
         memory = {}
@@ -183,6 +186,16 @@ def _measure_transformer(
         costs = {"operations": operations, "memory": memory[window], "file": path.stat().st_size}
         contenders.append(Contender(name, window, commands, loss, costs))
     return contenders
+
+
+def _score_quantized(lab: Lab, recipe: Recipe, ggml_type: GGMLType) -> Result:
+    source = lab.find_model(recipe)
+    model = TransformerLM.from_pretrained(source)
+    path = source.with_suffix(".trained.gguf")
+    write_gguf(path, model.decoder, ggml_type, context_length=recipe.train.seq_len)
+    model.decoder = read_gguf(path, model.decoder.shape)
+    score = score_in_windows(model, lab.books.read("test"), recipe.train.seq_len)
+    return {"test": round(nats_to_bits(score.total_nats / score.num_bytes), 4)}
 
 
 def _measure_times(

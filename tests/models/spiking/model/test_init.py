@@ -19,6 +19,7 @@ from spikemesh.models.spiking.model import (
     initialize,
     measure_spike_rates,
 )
+from spikemesh.models.spiking.size import count_operations
 from testbed.stdp import stdp_drift
 from tests.lm.train.reference import next_token_nats
 from tests.models.spiking.model.conftest import FULL_CONFIG, VARIANTS
@@ -122,6 +123,19 @@ def test_no_synapse_starts_at_zero(model: SpikingLM) -> None:
 def test_invalid_sample_or_seed_is_rejected(shape: tuple[int, ...], seed: int) -> None:
     with pytest.raises(ValueError, match="expected a"):
         initialize(FULL_CONFIG, np.zeros(shape, np.int64), seed=seed)
+
+
+@pytest.mark.parametrize(("max_event", "rate"), [(1, 0.3), (15, 0.3), (63, 0.95)])
+def test_only_a_head_with_fine_events_starts_nearly_linear(
+    max_event: int, rate: float, model: SpikingLM, tokens: npt.NDArray[np.int64]
+) -> None:
+    config = model.config.replace(max_event=max_event, rate_init=0.3)
+    rates = measure_spike_rates(initialize(config, tokens, seed=0), torch.from_numpy(tokens))
+    assert rates["head.input"] == pytest.approx(rate, abs=0.02)
+    assert rates["blocks.0.input"] == pytest.approx(0.3, abs=0.02)
+    assert count_operations(config).synaptic_events == pytest.approx(
+        count_operations(config, rates).synaptic_events, rel=0.03
+    )
 
 
 def test_spike_rates_cover_every_population(model: SpikingLM, tokens: npt.NDArray[np.int64]) -> None:
