@@ -2,7 +2,7 @@
 
     tune      Tune the transformer on the books, with ten trials of four minutes each (45 CPU minutes).
     rungs     Train it for 15 and 60 minutes, and ours for 4 and 30, and report the compute multiplier (two CPU hours).
-    widths    Check that the dense presets' learning rates suit a fourfold range of widths (ten minutes).
+    widths    Find the best learning rate of the matrices at two widths, one four times the other (ten minutes).
     ablation  Replace the parts of the 15-minute transformer by the spiking model's, one at a time (75 minutes).
     llama     Time the larger model against a transformer of equal loss in llama.cpp, which the first run compiles.
               If llama-bench is on the PATH, it checks our timer. It must be a native build too.
@@ -93,10 +93,10 @@ def run_widths(report: Report, lab: Lab) -> None:
     for d_model in WIDTHS:
         recipes = list_matrix_rates(d_model)
         losses = dict(zip(recipes, lab.map(lab.validate, list(recipes.values())), strict=True))
-        for factor, loss in losses.items():
-            report.record(f"width{d_model}.lr{factor}.loss", loss, BPB, note="validation split")
+        for base, loss in losses.items():
+            report.record(f"width{d_model}.base{base:g}.loss", loss, BPB, note="validation split; one seed")
         best = min(losses, key=losses.__getitem__)
-        report.record(f"width{d_model}.best", best, "times the presets' rate", note="of the matrices; one seed")
+        report.record(f"width{d_model}.best", best, "lr_base_fan_in", note="the value with the lowest loss")
 
 
 def run_ablation(report: Report, lab: Lab) -> None:

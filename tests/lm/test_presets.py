@@ -43,6 +43,17 @@ def test_dense_presets_are_named_after_their_trainable_parameters(name: str, num
     assert layout.num_weights == layout.num_parameters == pytest.approx(num_parameters, rel=0.05)
 
 
+@pytest.mark.parametrize("name", ["dense-85m", "dense-350m", "dense-1b"])
+def test_a_step_of_muon_has_the_same_spectral_norm_in_all_dense_presets(name: str) -> None:
+    def compute_norm(preset: str) -> float:
+        family, train, _ = load_preset(preset)
+        (tensor,) = (tensor for tensor in family.tensors if tensor.name == "blocks.0.w_in.weight")
+        lr = train.learning_rate * family.get_param_group(tensor, train).lr_multiplier
+        return lr * train.muon_step_rms * math.sqrt(max(tensor.shape))
+
+    assert compute_norm(name) == pytest.approx(compute_norm("dense-25m"), rel=0.01)
+
+
 def test_sparse_deep_has_835_layers_of_binary_neurons() -> None:
     config = load_preset("sparse-deep").model
     assert len(config.layout.populations) == 835

@@ -9,15 +9,15 @@ from benchmarks.model.ladder_parts.recipes import SPIKING, Recipe
 from spikemesh.lm.presets import load_preset
 
 WIDTHS = 64, 256
-MATRIX_LR_FACTORS = 0.25, 0.5, 1, 2
+LR_BASE_FAN_INS = 32.0, 64.0, 128.0, 256.0
 
 
 def list_matrix_rates(d_model: int) -> dict[float, Recipe]:
-    """Return two narrow blocks of `dense-25m` with its hyperparameters, by a factor on the rate of their matrices."""
+    """Return two narrow blocks of `dense-25m` with its hyperparameters, for each value of `lr_base_fan_in`."""
     family, train, _ = load_preset("dense-25m")
     recipe = replace(SPIKING, model=family.config, train=train, cpu_s=0, num_tokens=600_000).change_seq_len(64)
     recipe = recipe.change(vocab_size=1024, num_layers=2, batch_size=24, warmup_steps=50).change_width(d_model)
-    return {factor: recipe.change(lr_base_fan_in=factor * train.lr_base_fan_in) for factor in MATRIX_LR_FACTORS}
+    return {base: recipe.change(lr_base_fan_in=base) for base in LR_BASE_FAN_INS}
 
 
 def list_ablations(transformer: Recipe, num_tokens: int) -> dict[str, Recipe]:

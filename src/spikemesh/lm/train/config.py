@@ -74,7 +74,8 @@ class TrainConfig(BaseConfig, frozen=True, kw_only=True):
     """The fan-in (number of inputs per neuron) at which a weight matrix uses the unscaled learning rate.
 
     Other matrices use the learning rate times `lr_base_fan_in / fan-in`. A step then changes a neuron's input by about
-    the same amount at any fan-in (muP, Yang et al. 2021).
+    the same amount at any fan-in (muP, Yang et al. 2021). That holds for AdamW. Muon spreads a step over all
+    directions, so with it, this value should grow with the square root of the model's width.
     """
     embedding_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of the embedding.")] = 2.0
     head_lr_mult: Annotated[float, Meta(ge=0, le=100, description="LR multiplier of the output head.")] = 1.0
