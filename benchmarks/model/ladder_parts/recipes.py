@@ -80,7 +80,7 @@ class Recipe:
         """Return the recipe for another budget. Sixteen times the time doubles the width and the tokens per step.
 
         The parameters should grow with the square root of the time (Hoffmann et al. 2022), and so the width with its
-        fourth root. The learning rate can stay, because that of each matrix is divided by the matrix's width.
+        fourth root. Both families keep their learning rates, although Muon's best one would rise a little.
         """
         growth = (cpu_s / self.cpu_s) ** 0.25
         recipe = replace(self, cpu_s=cpu_s).change_width(self.model.d_model * growth)

@@ -174,7 +174,8 @@ def _measure_transformer(
             report.at_most(f"{name}.timer_error", abs(ratio - 1), "of the speed", target=TIMER_TOLERANCE, note=note)
 
         score = partial(_score_quantized, lab, recipe, ggml_type)
-        loss = load_or_measure("ladder", name, recipe.to_dict(), score, rerun=lab.rerun)["test"]
+        inputs = {"run": recipe.name, "date": lab.measure(recipe)["date"]}
+        loss = load_or_measure("ladder", name, inputs, score, rerun=lab.rerun)["test"]
         report.record(f"{name}.loss", loss, BPB, note="dequantized in torch, with the copy head")
 
         memory = {}

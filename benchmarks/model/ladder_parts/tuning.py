@@ -1,4 +1,4 @@
-"""The search that tunes a recipe. Both kinds of model get the same search, and so the same number of trials.
+"""The search that tunes the transformer's recipe.
 
 It tries both optimizers, and then visits the hyperparameters in order, with two trials each. The first raises the value
 by one step. If that lowers the validation loss, the second raises it by another step, and otherwise it lowers it.

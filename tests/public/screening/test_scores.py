@@ -59,6 +59,14 @@ def test_a_matrix_that_goes_uphill_stays_in_a_good_update(run: ToyRun) -> None:
     assert run.find_step([run.submit(0, changes)])[GAINS.stop :].any()
 
 
+def test_an_oversized_tensor_cannot_vouch_for_matrices_that_go_uphill(run: ToyRun) -> None:
+    changes = run.train(signal=-2)
+    changes[GAINS] = run.train(size=256, signal=2)[GAINS]
+    closed = run.close([*run.submit_all(range(4)), run.submit(4, changes)])
+    # Only the gains are left. They are a quarter of the parameters, and have been clipped to the size 1.5.
+    assert get_sizes(closed)[4] == pytest.approx(1.5 / 2, rel=0.02)
+
+
 @pytest.mark.filterwarnings("error")
 def test_an_empty_update_earns_nothing_and_has_the_lowest_score(run: ToyRun) -> None:
     run.establish(range(2))

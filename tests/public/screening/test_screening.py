@@ -153,6 +153,13 @@ def test_a_guest_of_another_aggregator_counts_with_its_tokens_whatever_its_size(
     assert count_workers(run, range(2)) == 8
 
 
+def test_a_guest_does_not_inherit_the_tokens_of_tiny_updates_beside_another_aggregator(run: ToyRun) -> None:
+    run.close(run.submit_all(range(20, 28)))
+    run.aggregator = run.make_aggregator()
+    cohort = run.submit_all([0]) + run.submit_all(range(1, 8), size=2**-7)
+    assert find_factors(run, cohort)[0] == pytest.approx(1 / 9, rel=0.05)
+
+
 def test_a_demoted_guest_of_another_aggregator_does_not_count(run: ToyRun) -> None:
     run.establish([10, 11])
     for _ in range(2):

@@ -114,7 +114,9 @@ def weigh(cohort: Cohort, mean_speed: float, fragment: Fragment, secret_seed: in
         measurement = cohort.measurements[key]
         max_rms = cohort.estimate_rms(key) * size_limit * cohort.standings.compute_trust(key)
         tensor_rms = np.sqrt(measurement.squares / lengths)
-        factors = np.where(measurement.find_uphill(is_matrix), 0.0, max_rms / np.maximum(tensor_rms, max_rms))
+        factors = max_rms / np.maximum(tensor_rms, max_rms)
+        # Before clipping, one oversized tensor would decide whether the whole update points uphill.
+        factors[measurement.scale(factors).find_uphill(is_matrix)] = 0.0
         rms = math.sqrt(factors**2 @ measurement.squares / lengths.sum())
         if not rms:
             cohort.reject(key, Rejection.LOW_REPUTATION)

@@ -62,6 +62,10 @@ class Measurement:
             return -MAX_SCORE
         return cap_score(float(self.descents.sum()) / deviation)
 
+    def scale(self, factors: npt.NDArray[np.float64]) -> Measurement:
+        """Return the measurement of the same update, with each tensor multiplied by one of the `factors` [T]."""
+        return Measurement(factors**2 * self.squares, factors * self.descents, factors**2 * self.variances)
+
     def find_uphill(self, is_matrix: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
         """Return whether each tensor [T] scores below `MIN_TENSOR_SCORE`, and so should be left out.
 

@@ -269,10 +269,10 @@ class Screening:
         """Return the number of workers in the run. Small updates count as less, so they do not dilute the others.
 
         A guest that is slow, warms up or is clipped sends such updates. Of other aggregators' guests, only the tokens
-        are known, so this cohort's tokens are divided among its updates by their norms.
+        are known, so this cohort's norms are converted to tokens, with the factor that fits best by least squares.
         """
         norms = {key: share.factor * share.rms for key, share in shares.items()}
-        tokens_per_norm = sum(map(cohort.get_tokens, shares)) / sum(norms.values())
+        tokens_per_norm = sum(cohort.get_tokens(key) * norms[key] for key in norms) / math.hypot(*norms.values()) ** 2
         own_tokens = {key: tokens_per_norm * norm for key, norm in norms.items()}
         num_workers = count_effective_workers(self._list_tokens(own_tokens)) + self._recent.count_members()
         if self._recent.has_own_aggregate:
