@@ -1,7 +1,7 @@
 """Measure how much more compute the spiking model needs than a Llama-style transformer, for the same loss.
 
     tune      Tune the transformer on the books, with ten trials of four minutes each (45 CPU minutes).
-    rungs     Train it for 15 and 60 minutes, and ours for 4 and 30, and report the compute multiplier (two CPU hours).
+    rungs     Train it for 15 and 60 minutes, and ours for 4 and 35, and report the compute multiplier (two CPU hours).
     widths    Find the best learning rate of the matrices at two widths, one four times the other (ten minutes).
     ablation  Replace the parts of the 15-minute transformer by the spiking model's, one at a time (75 minutes).
     llama     Time the larger model against a transformer of equal loss in llama.cpp, which the first run compiles.

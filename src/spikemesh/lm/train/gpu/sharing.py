@@ -146,7 +146,7 @@ class DeviceSharing:
     def _look_for_games(self) -> None:
         has_slowed_down = self._pace.take_slowdown()
         if has_slowed_down:  # Memory that has spilled counts as ours, and would hide that the card is full.
-            # `room.empty_cache` also runs the garbage collector. That is too slow to repeat at each slowdown.
+            # Unlike our own `empty_cache`, torch's skips garbage collection, which is too slow for each slowdown.
             torch.accelerator.empty_cache()
             self._measured_at_s = -math.inf
         if (idle := self.options.idle) is not None:
